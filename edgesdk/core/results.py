@@ -38,7 +38,7 @@ _INT64_MAX = 2**63 - 1
 # firmware for release 0.10 reads. Stays come last, because each frame repeats them.
 _TRAILING_FIELDS = {
     "line_count": {"origin": 0, "speed": 0},
-    "zone_count": {"exits": 0, "stays": 1},
+    "zone_count": {"exits": 0, "unmeasured": 1, "stays": 1},
 }
 
 

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from edgesdk.graph.plan import ExecutionPlan
 
 # Begins a list of a record's line crossings or zone entries that is not empty.
-_NEW_COUNTS = re.compile(rb'"(?:crossed|entries|exits)":\[[^]]')
+_NEW_COUNTS = re.compile(rb'"(?:crossed|entries|exits|unmeasured)":\[[^]]')
 _OBJECT = re.compile(
     rb'"box":\[%s\],"score":[^,]+,"label_id":[^,]+,"label":"([^"]*)'
     % b",".join([rb"(-?\d+(?:\.\d+)?)"] * 4)

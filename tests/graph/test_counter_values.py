@@ -10,6 +10,7 @@ from edgesdk.graph.compiler import compile_applications
 from edgesdk.graph.operators.bytetrack import ByteTrack
 from edgesdk.programs import watch
 from edgesdk.runtime.pipeline.stages import StageGraph
+from edgesdk.support.time_units import SECOND
 from edgesdk.testing import ScriptedDetector
 from tests.graph.scripted_tracks import SIZE, detected, glide, play, zone_at
 from tests.graph.test_tracking import OPTIONS, frame
@@ -173,6 +174,32 @@ def test_an_object_that_has_arrived_before_a_restart_has_no_stay():
     zone = zone_at(400, 200, 900, 600)
     zone.counted_before.expect(0)
     assert timed_stays(zone, timed(stand(3) + away(4) + stand(2) + away(4))) == [2]
+
+
+def ended_stays(frames, origin_s=0):
+    """Returns the lengths of the stays in *frames*, and the number of those without one."""
+    tracker, zone = ByteTrack(**OPTIONS), zone_at(400, 200, 900, 600)
+    values = []
+    for seconds, incarnation, objects in frames:
+        info = replace(frame(seconds), incarnation=incarnation, origin_ns=origin_s * SECOND)
+        values.append(zone.step(tracker.step(detected(objects), info), info, tracker.context))
+    lengths = [stay["seconds"] for value in values for stay in value.fields["exits"]]
+    return lengths, sum(len(value.fields["unmeasured"]) for value in values)
+
+
+def test_an_object_that_is_inside_when_the_counter_begins_has_no_length():
+    frames = timed(stand(3) + away(4) + stand(2) + away(4), start_s=100)
+    assert ended_stays(frames) == ([2], 1)
+
+
+def test_a_file_is_measured_from_its_first_frame():
+    frames = timed(stand(3) + away(4), start_s=100)
+    assert ended_stays(frames, origin_s=100) == ([pytest.approx(3, abs=0.25)], 0)
+
+
+def test_a_stay_through_an_outage_is_unmeasured_once():
+    frames = timed(away(1) + stand(3)) + timed(stand(3) + away(4), start_s=9, incarnation=2)
+    assert ended_stays(frames) == ([], 1)
 
 
 @pytest.mark.slow

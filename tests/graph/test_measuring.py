@@ -43,7 +43,7 @@ def zone(polygon=LEFT, **options: object) -> ZoneCount:
 def counted(step: Step, tracks: Tracks, at: At, places: list[tuple[float, float]]) -> list[tuple]:
     """The numbers that *step* gives frame by frame of one track at these places."""
     frames = [step(tracks(t1=p), at(k / 10)).fields for k, p in enumerate(places)]
-    others = "entries", "stays", "exits"
+    others = "entries", "stays", "exits", "unmeasured"
     return [tuple(fields[name] for name in fields if name not in others) for fields in frames]
 
 
@@ -54,7 +54,7 @@ def test_a_zone_counts_those_whose_feet_are_in_it(tracks: Tracks, at: At) -> Non
     for t in (2, 3):
         found = count.step(tracks(t1=(0.4, 0.5), t2=(0.6, 0.5)), at(t))
     entries = [{"track_id": 1, "label": "person"}]
-    stays = {"stays": [2.0], "exits": []}
+    stays = {"stays": [2.0], "exits": [], "unmeasured": []}
     assert found.fields == {"now": 1, "total": 2, "inside": [1], "entries": entries, **stays}
 
 

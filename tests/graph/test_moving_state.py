@@ -46,7 +46,8 @@ class Chain:
     def step(self, found: Detections, info: FrameInfo) -> dict[str, Any]:
         tracks = self.track.step(found, info)
         said = {name: dict(op.step(tracks, info).fields) for name, op in self.behind.items()}
-        del said["zone"]["stays"], said["zone"]["exits"]  # stays begin anew on the other node
+        for field in ("stays", "exits", "unmeasured"):  # stays begin anew on the other node
+            del said["zone"][field]
         said["ids"] = tracks.track_ids.tolist()
         said["speed"] = self.speed.step(tracks, info).attributes["speed"]
         return said

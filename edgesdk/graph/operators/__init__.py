@@ -144,6 +144,7 @@ OPERATORS: Mapping[str, OperatorSpec] = {
             "entries": "entries",
             "stays": "durations",
             "exits": "exits",
+            "unmeasured": "entries",
         },
         counts="zone",
     ),

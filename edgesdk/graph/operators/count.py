@@ -344,8 +344,8 @@ class ZoneCount:
     """Counts the tracks that are inside a polygon (``now``) or have been (``total``). ``inside``
     lists the ids of the former, and ``entries`` the track and class of each that it has counted in
     this frame. A track that has passed through between frames is inside for that one frame, so that
-    it causes an event. ``stays`` has the seconds so far of each id in ``inside``, and ``exits`` the
-    stays that have ended: see :class:`Stays`.
+    it causes an event. ``stays`` has the seconds so far of each id in ``inside``, and ``exits`` and
+    ``unmeasured`` the stays that have ended: see :class:`Stays`.
     """
 
     def __init__(self, *, polygon: Points, anchor: str, confirm: int) -> None:
@@ -427,13 +427,14 @@ class ZoneCount:
         ]
         entries = [{"track_id": track, "label": entered_labels[track]} for track in entered_ids]
         self.totals["total"] += len(entries)
+        for track in entered_ids:
+            self._stays.note_entry(track)
 
         inside_ids += self._zone.update_occupants(objects, inside_ids, context) + passed_ids
         fields = {"now": len(inside_ids), **self.totals, "inside": inside_ids, "entries": entries}
-        exits = self._stays.exits(context)  # first, because it completes the stays that end
+        ended = self._stays.end_frame(context)  # first, because it completes those stays
         fields["stays"] = [self._stays.seconds_of(track) for track in inside_ids]
-        fields["exits"] = exits
-        return Measurement("zone_count", fields)
+        return Measurement("zone_count", fields | ended)
 
     def _share_entries(self, objects: list[ObjectEstimate]) -> None:
         """Gives a rider and the vehicle one entry, even if one of them gets a new track."""

@@ -319,7 +319,8 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
         ``stays`` has the seconds so far for each id in ``inside``. ``exits`` lists the
         ``track_id``, ``label`` and ``seconds`` of each stay that has ended. A stay ends once its
         object has been outside or unseen for 2.5 s, and does not include that time. One whose start
-        or end was hidden by a restart, a reconnection or a pan is not listed.
+        or end was not in view is in ``unmeasured`` instead, without ``seconds``: the object was
+        inside when the counter began on a live camera, or during a reconnection or a pan.
 
         Args:
             polygon: The zone, as points (x, y) in [0, 1] of the frame.

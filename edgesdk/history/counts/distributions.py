@@ -23,9 +23,10 @@ ClassCounts = Mapping[str, tuple[int, int]]
 class Distribution(msgspec.Struct):
     """Describes the *count* speeds or stays of a class, in the report's unit or in seconds.
 
-    *without_value* is by how many its crossings or entries exceed them. *p85* is the 85th
-    percentile. *histogram* has the lower limit and the count of each range, up to the highest one
-    that is occupied in the report's time.
+    *without_value* counts the crossings without a speed, or the stays that have ended without a
+    length and the entries from before stays were timed. *p85* is the 85th percentile. *histogram*
+    has the lower limit and the count of each range, up to the highest one that is occupied in the
+    report's time.
     """
 
     count: int
@@ -53,8 +54,8 @@ def step_values(
         if not len(own):
             continue
         if origin is None:
-            found = _distributions(steps, bins, numbers, step_count, speed_unit)
-            for by_class, distribution in zip(distributions, found, strict=True):
+            by_step = _distributions(steps, bins, numbers, step_count, speed_unit)
+            for by_class, distribution in zip(distributions, by_step, strict=True):
                 if distribution.count:
                     by_class[label] = distribution
             continue
@@ -64,14 +65,31 @@ def step_values(
             inward, outward = table[index].tolist()
             origins[index].setdefault(label, {})[origin] = inward, outward
 
+    if speed_unit is None:
+        for stays, timed, classes in zip(distributions, origins, counts, strict=True):
+            _add_unmeasured(stays, timed, classes)
+        return [], distributions
+
     has_distributions = any(distributions)
     for index, classes in enumerate(counts):
         if origins[index]:
             origins[index] = _with_remainder(origins[index], classes)
         for label, (inward, outward) in classes.items() if has_distributions else ():
-            found_one = distributions[index].setdefault(label, Distribution(0, 0, None, None, []))
-            found_one.without_value = max(0, inward + outward - found_one.count)
+            speeds = distributions[index].setdefault(label, Distribution(0, 0, None, None, []))
+            speeds.without_value = max(0, inward + outward - speeds.count)
     return origins if any(origins) else [], distributions if has_distributions else []
+
+
+def _add_unmeasured(
+    stays: dict[str, Distribution], timed: Mapping[str, Origins], classes: ClassCounts
+) -> None:
+    """Sets ``without_value`` in a zone's *stays*. An object that is still inside does not count,
+    because its stay belongs to a later period."""
+    for label in [*classes, *timed]:
+        timed_entries, unmeasured = timed.get(label, {}).get("", (0, 0))
+        entries, _ = classes.get(label, (0, 0))
+        distribution = stays.setdefault(label, Distribution(0, 0, None, None, []))
+        distribution.without_value = unmeasured + max(0, entries - timed_entries)
 
 
 def _with_remainder(origins: Mapping[str, Origins], classes: ClassCounts) -> dict[str, Origins]:

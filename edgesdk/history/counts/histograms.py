@@ -28,7 +28,8 @@ _MAX_BYTES = 256 << 20
 
 _Text = Annotated[str, Meta(max_length=1000)]
 Series = tuple[_Text, _Text | None]
-"""A class and an origin, which is empty for none; or a class and None, for its speeds or stays."""
+"""A class and an origin, which is empty for none; or a class and None, for its speeds or stays.
+A zone's empty origin counts its timed entries and unmeasured stays; see ``ObjectValues``."""
 
 
 class Histograms(msgspec.Struct, frozen=True, array_like=True):

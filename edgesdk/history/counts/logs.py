@@ -44,7 +44,8 @@ class ObjectValues(NamedTuple):
     """Holds what was measured of a crossing, or of a stay that has ended at *time_us*.
 
     *origin* is empty for a crossing without one, and None if there is no other line. *value* is a
-    speed in metres per second, or a stay in seconds.
+    speed in metres per second, or a stay in seconds. A zone has an empty *origin* and no value for
+    each entry whose stay is being timed (``in``), and for each stay that got no length (``out``).
     """
 
     time_us: int
@@ -165,10 +166,15 @@ def _crossings(
 def _stays(results: ResultColumns, output: str) -> list[ObjectValues]:
     stays = {}  # by time and track, because a crash may leave a result twice
     for report in results.zones:
-        for stay in report.exits if report.output == output else ():
-            time_us = int(results.utc_us[report.frame])
-            values = ObjectValues(time_us, stay.label, "out", None, stay.seconds)
-            stays[time_us, stay.track_id] = values
+        if report.output != output or report.exits is None:
+            continue
+        time_us = int(results.utc_us[report.frame])
+        for track, label in report.entries or ():
+            stays[time_us, track, "in"] = ObjectValues(time_us, label, "in", "", None)
+        for stay in report.exits:
+            origin = "" if stay.seconds is None else None
+            values = ObjectValues(time_us, stay.label, "out", origin, stay.seconds)
+            stays[time_us, stay.track_id, "out"] = values
     return list(stays.values())
 
 

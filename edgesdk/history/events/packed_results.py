@@ -214,7 +214,7 @@ class PackedResults:
         reports: list[ZoneReport] = []
         for column, value in self._zones.items():
             occupied = f"WHERE TRY_CAST({sql_name(column)}.now AS DOUBLE) > 0"
-            for field in ("entries", "exits"):  # an empty zone may have both
+            for field in ("entries", "exits", "unmeasured"):  # an empty zone may have these
                 if field in getattr(self._types[column], "fields", ()):
                     occupied += f" OR len({sql_name(column)}.{field}::VARCHAR) > 2"
             rows = self._select(f"file_row_number, {value}, {self._trackers}", occupied).fetchall()

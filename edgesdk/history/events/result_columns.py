@@ -86,6 +86,7 @@ class _ZoneOutput(msgspec.Struct, gc=False):
     tracks: list[_DwellTime] | None = None
     stays: Any = None
     exits: Any = None
+    unmeasured: Any = None
 
 
 class StoredTime(msgspec.Struct, gc=False):
@@ -226,7 +227,8 @@ def zone_reports(
         zone = _ZONE.decode(data)
     except msgspec.DecodeError:
         return
-    if zone.type not in ZONE_KINDS or not (zone.now > 0 or zone.entries or zone.exits):
+    has_objects = zone.now > 0 or zone.entries or zone.exits or zone.unmeasured
+    if zone.type not in ZONE_KINDS or not has_objects:
         return
 
     tracker = next((tracker for tracker in trackers if name in tracker.outputs), None)
@@ -237,7 +239,9 @@ def zone_reports(
         None if zone.entries is None else [(entry.track_id, entry.label) for entry in zone.entries]
     )
     stays = (zone.stays and _valid(zone.stays, _STAYS)) or ()
-    exits = (zone.exits and _valid(zone.exits, _EXITS)) or ()
+    exits = zone.exits if zone.exits == [] else _valid(zone.exits, _EXITS)
+    if exits is not None and zone.unmeasured:
+        exits = exits + (_valid(zone.unmeasured, _EXITS) or [])
     counts = zone.now, zone.total or 0
     yield ZoneReport(frame, name, tracker, *counts, tracks, seconds, entries, stays, exits)
 

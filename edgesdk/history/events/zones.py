@@ -32,11 +32,11 @@ class TrackerOutputs(msgspec.Struct, frozen=True):
 
 
 class ZoneExit(msgspec.Struct, gc=False):
-    """Holds a stay that has ended."""
+    """Holds a stay that has ended. *seconds* is None if it was not measured."""
 
     track_id: int
     label: str
-    seconds: Measured
+    seconds: Measured | None = None
 
 
 class ZoneReport(NamedTuple):
@@ -45,6 +45,7 @@ class ZoneReport(NamedTuple):
     *tracks* is None for the ``zone_count`` of an earlier release. Only ``dwell`` has *seconds*.
     *entries* has the id and class of each track that was counted in the frame; it is None for
     ``dwell``, and for releases up to 0.4. *stays* has the seconds so far of each of *tracks*.
+    *exits* is None for ``dwell``, and for releases up to 0.10.
     """
 
     frame: int
@@ -56,7 +57,7 @@ class ZoneReport(NamedTuple):
     seconds: list[float]
     entries: list[tuple[int, str]] | None = None
     stays: Sequence[float] = ()
-    exits: Sequence[ZoneExit] = ()
+    exits: Sequence[ZoneExit] | None = None
 
 
 def trackers_of(plan: ExecutionPlan, app: str, camera: str) -> list[TrackerOutputs]:

@@ -58,6 +58,7 @@ def store_road(camera, start_s, *, has_values=True):
                 for track, (first, last) in STAYS.items()
                 if second == last + 10
             ]
+            bay["unmeasured"] = [{"track_id": 1, "label": "bus"}] * (second == 180)
 
         utc_ns = (start_s + second) * SECOND
         record = {
@@ -119,6 +120,11 @@ def test_counts_and_events_have_the_same_values(road, form, monkeypatch):
     ]  # fmt: skip
     assert figures(bay.total.stays["van"]) == (2, 2, 70.0, 112.0)
 
+    # A van that enters in one quarter and leaves in the next lacks a value in neither.
+    stays = [bay.periods[index].stays for index in (20, 26, 27)]
+    assert [figures(one["van"])[:2] for one in stays] == [(0, 2), (1, 0), (1, 0)]
+    assert figures(stays[2]["bus"]) == (0, 1, None, None)
+
     old, first, second = (east.periods[index] for index in (20, 26, 27))
     assert figures(old.speeds["car"]) == (0, 5, None, None)
     assert old.origins == ({"car": {"": (5, 0)}} if form == "packed" else msgspec.UNSET)
@@ -169,7 +175,8 @@ def test_the_command_and_its_csv_use_the_chosen_unit(road, tmp_path_factory):
     assert "road: east car 4 6 28.0 39.7" in text
 
     output = CliRunner().invoke(command, [*words, "--by", "day", "--csv"]).stdout_bytes
-    rows = {row["name"]: row for row in csv.DictReader(output.decode("utf-8-sig").splitlines())}
+    table = csv.DictReader(output.decode("utf-8-sig").splitlines())
+    rows = {row["name"]: row for row in table if row["class"] != "bus"}
     columns = "in", "in from <west>", "in without origin", "speed median (mph)", "speed from 40 mph"
     assert [rows["east"][column] for column in columns] == ["10", "4", "6", "28.0", "1"]
     assert (rows["bay"]["stay median (s)"], rows["bay"]["speed measured"]) == ("70.0", "")

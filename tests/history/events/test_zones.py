@@ -214,7 +214,7 @@ def pack_as_earlier_release(root: Path, monkeypatch: pytest.MonkeyPatch) -> None
     """Packs as releases up to 7956fbe8 did: without ``inside``, metadata or the other fields."""
     with monkeypatch.context() as patch:
         # The last field goes first, so that they are restored in their order.
-        for field in ("exits", "stays", "entries", "inside"):
+        for field in ("unmeasured", "exits", "stays", "entries", "inside"):
             patch.delitem(BUILT_IN["zone_count"].fields, field)
         (lines,) = root.rglob("*.jsonl")
         pack_hour(lines.parent)

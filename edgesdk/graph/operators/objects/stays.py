@@ -25,6 +25,7 @@ class _Stay:
         is_confirmed: Whether the counter has confirmed that it entered.
         has_start: False if it may have been inside before it was first seen.
         has_end: False if the view has moved or was lost since it was last seen.
+        is_carried: Whether only a pan has brought it inside, so that it has not entered.
     """
 
     label: str
@@ -34,6 +35,7 @@ class _Stay:
     is_confirmed: bool = False
     has_start: bool = True
     has_end: bool = True
+    is_carried: bool = False
 
     @property
     def seconds(self) -> float:
@@ -42,10 +44,11 @@ class _Stay:
 
 class Stays:
     """Follows the tracks of one zone. In each frame, call :meth:`begin_frame`, then :meth:`see` for
-    the tracks inside, and then :meth:`exits`.
+    the tracks inside, and then :meth:`end_frame`.
 
-    A stay ends once its object has been outside or unseen for 2.5 s. One whose start or end was not
-    in view, because of a restart, a reconnection or a pan, is not reported.
+    A stay ends once its object has been outside or unseen for 2.5 s. It has no length if its start
+    or end was not in view, because the counter began later, or because of a reconnection or a pan.
+    A video file is measured from its first frame.
     """
 
     def __init__(self) -> None:
@@ -57,6 +60,7 @@ class Stays:
         self._was_held = False
         self._interval_ns = 0  # between two frames, unless a gate holds them
         self._interrupted_ns: int | None = None
+        self._is_starting = False  # until the detector has searched the whole view once
 
     def begin_frame(self, info: FrameInfo, context: TrackContext, *, is_restarted: bool) -> None:
         """Begins a frame. The counter *is_restarted* if it continues the work of an earlier one."""
@@ -78,8 +82,16 @@ class Stays:
 
         has_reconnected = previous is not None and previous.incarnation != info.incarnation
         if has_reconnected and not 0 <= elapsed_ns < _GRACE_NS:  # another object may be there now
-            self._stays.clear()
-        if has_reconnected or context.view_moves or (previous is None and is_restarted):
+            for stay in self._stays.values():
+                stay.first_ns = stay.last_ns = self._now_ns
+                stay.has_start = False
+
+        if previous is None:
+            begins_file = info.capture_mono_ns - info.origin_ns < _REAPPEARANCE_NS
+            self._is_starting = is_restarted or not begins_file
+        elif not context.is_searching:
+            self._is_starting = False
+        if has_reconnected or context.view_moves or self._is_starting:
             self._interrupted_ns = self._now_ns
             for track, stay in self._stays.items():
                 is_carried = context.motion_of(track) is not TrackMotion.OWN
@@ -109,6 +121,7 @@ class Stays:
             is_calm = since_ns is None or first_ns - since_ns > _REAPPEARANCE_NS
             outruns_view = is_own_motion and estimate.track in context.motions
             stay.has_start = is_calm or outruns_view
+            stay.is_carried = not is_own_motion
 
         self._seen_ids.add(estimate.track)
         stay.label = estimate.label
@@ -117,6 +130,11 @@ class Stays:
         stay.absent_ns = None
         stay.is_confirmed |= is_confirmed
         stay.has_end |= is_own_motion
+
+    def note_entry(self, track: int) -> None:
+        """Notes that the counter has counted *track*."""
+        if track in self._stays:
+            self._stays[track].is_carried = False
 
     def forget_start(self, track: int) -> None:
         """Notes that *track* was inside before a restart."""
@@ -127,9 +145,11 @@ class Stays:
         """Returns for how long *track* is known to have been inside so far."""
         return self._stays[track].seconds if track in self._stays else 0.0
 
-    def exits(self, context: TrackContext) -> list[dict[str, Any]]:
-        """Returns the stays that end with this frame."""
+    def end_frame(self, context: TrackContext) -> dict[str, list[dict[str, Any]]]:
+        """Returns the stays that end with this frame: ``exits`` with a length, and ``unmeasured``
+        without one."""
         exits = []
+        unmeasured = []
         for track, stay in list(self._stays.items()):
             if track in self._seen_ids or track in context.unobserved_ids:
                 continue
@@ -141,6 +161,9 @@ class Stays:
                 continue
 
             del self._stays[track]
+            record = {"track_id": track, "label": stay.label}
             if stay.is_confirmed and stay.has_start and stay.has_end:
-                exits.append({"track_id": track, "label": stay.label, "seconds": stay.seconds})
-        return exits
+                exits.append({**record, "seconds": stay.seconds})
+            elif stay.is_confirmed and not stay.is_carried:
+                unmeasured.append(record)
+        return {"exits": exits, "unmeasured": unmeasured}
