@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from edgesdk.graph.operators.track_context import NO_CONTEXT, TrackContext, TrackMotion
 from edgesdk.support.speeds import SpeedUnit, in_unit
-from edgesdk.values import Detections
+from edgesdk.values import Detections, Measurement
 
 if TYPE_CHECKING:
     from edgesdk.graph.plan import PlannedOperator
@@ -227,6 +227,16 @@ def seconds_inside(fields: Any) -> dict[int, float]:
     if "inside" in fields:
         return dict(zip(fields["inside"], fields["stays"], strict=True))
     return {stay["track_id"]: stay["seconds"] for stay in fields["tracks"]}
+
+
+def ended_stays(outputs: Mapping[str, Any]) -> set[tuple[int, str]]:
+    """Returns the track and the zone of each stay that ends with a frame's *outputs*."""
+    ended = set()
+    for name, value in outputs.items():
+        if isinstance(value, Measurement) and value.kind == "zone_count":
+            for stay in (*value.fields.get("exits", ()), *value.fields.get("unmeasured", ())):
+                ended.add((stay["track_id"], name))
+    return ended
 
 
 def _tracked_inputs(

@@ -154,6 +154,12 @@ def test_a_stay_includes_the_time_for_which_a_gate_held_the_frames():
     assert timed_stays(zone_at(400, 200, 900, 600), frames) == [11]
 
 
+@pytest.mark.parametrize(("absent_s", "count"), [(0.2, 1), (2, 2)])
+def test_only_an_object_that_had_left_before_the_gate_closed_begins_a_new_stay(absent_s, count):
+    frames = timed(away(1) + stand(3) + away(absent_s)) + timed(stand(3) + away(4), start_s=14)
+    assert len(timed_stays(zone_at(400, 200, 900, 600), frames)) == count
+
+
 def test_a_stay_excludes_the_time_for_which_the_stream_froze():
     tracker, zone = ByteTrack(**OPTIONS), zone_at(400, 200, 900, 600)
     exits = []

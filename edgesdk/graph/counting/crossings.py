@@ -47,18 +47,18 @@ class CrossingValues:
             records = [self._record(crossing, line.ground) for crossing in line.crossings]
             results.append({app: [dict(record) for record in records] for app in line.names})
             for app, name in line.names.items():
-                found = by_app.setdefault(app, [])
+                of_app = by_app.setdefault(app, [])
                 for crossing, record in zip(line.crossings, results[-1][app], strict=True):
-                    found.append((crossing.behind, name, record))
+                    of_app.append((crossing.behind, name, record))
 
-        for app, found in by_app.items():
-            if not found and app not in self._origins:
+        for app, of_app in by_app.items():
+            if not of_app and app not in self._origins:
                 continue
-            found.sort(key=lambda item: -item[0])
-            path = [(record["track_id"], name) for _, name, record in found]
+            of_app.sort(key=lambda item: -item[0])
+            path = [(record["track_id"], name) for _, name, record in of_app]
             memory = self._origins.setdefault(app, Origins())
             origins = memory.step(path, context.estimates, info.capture_mono_ns)
-            for (*_, record), origin in zip(found, origins, strict=True):
+            for (*_, record), origin in zip(of_app, origins, strict=True):
                 record["origin"] = origin
         return results
 

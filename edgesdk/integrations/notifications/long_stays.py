@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -62,9 +62,15 @@ class LongStays:
         inside: Sequence[ObjectEvent],
         now_ns: int,
         incarnation: int = 0,
+        ended: Collection[tuple[int, str]] = (),
     ) -> list[tuple[str, ObjectEvent]]:
-        """Takes the objects *inside* the zones of *app* in a frame. Returns those that are due,
-        each with the name of its rule. All *rules* have ``longer_than``."""
+        """Takes the objects *inside* the zones of *app* in a frame, and the track and zone of each
+        stay that has *ended*. Returns the objects that are due, each with the name of its rule. All
+        *rules* have ``longer_than``."""
+        for ((tracker, track), zone), stay in list(self._stays.items()) if ended else ():
+            if stay.app == app and (track, zone) in ended:
+                del self._stays[(tracker, track), zone]
+
         if self._last_ns is None or abs(now_ns - self._last_ns) > _GONE_NS:
             self._resumed_ns = now_ns
             for name in rules:  # an earlier process, or another node meanwhile, has noted these
@@ -114,16 +120,20 @@ class LongStays:
         returned = [
             event for event in inside if event.was_there and _key_of(event) not in self._stays
         ]
+        if not returned:
+            return
         visible = set(map(_key_of, inside))
-        for event in returned:
-            self._stays[_key_of(event)] = _Stay(app, set())
+        for key in map(_key_of, returned):
+            self._stays[key] = _Stay(app, set())
 
-        for key, earlier in list(self._stays.items()):
-            in_zone = [event for event in returned if event.attributes["zone"] == key[1]]
+        unmatched = returned.copy()
+        for key, earlier in sorted(self._stays.items(), key=lambda item: -item[1].seen_ns):
+            in_zone = [event for event in unmatched if event.attributes["zone"] == key[1]]
             if key not in visible and (event := _object_at(earlier.centre, in_zone)):
-                self._stays[_key_of(event)].done |= self._stays.pop(key).done
+                self._stays[_key_of(event)].done = self._stays.pop(key).done
+                unmatched.remove(event)
 
-        for name, rule in rules.items() if returned else ():
+        for name, rule in rules.items():
             candidates = [
                 event
                 for event in returned

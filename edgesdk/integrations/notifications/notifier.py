@@ -37,7 +37,12 @@ from edgesdk.integrations.notifications.rules import (
     problem_delay_ns,
 )
 from edgesdk.integrations.notifications.site_alarms import SiteAlarm, SiteAlarms, alarm_key
-from edgesdk.integrations.object_events import NodeObjectEvents, ObjectEvent, track_boxes
+from edgesdk.integrations.object_events import (
+    NodeObjectEvents,
+    ObjectEvent,
+    ended_stays,
+    track_boxes,
+)
 from edgesdk.integrations.problems import StreamName, camera_problems
 from edgesdk.runtime.accounting.problem_log import NODE_PREFIX, ProblemLog
 from edgesdk.sinks import Sink
@@ -231,7 +236,8 @@ class Notifier:
         if stay_rules:
             stays = self._long_stays.setdefault(camera, LongStays(camera, self._notified))
             now_ns = record.captured.mono_ns
-            due += stays.update(stay_rules, record.app, inside, now_ns, record.incarnation)
+            ended = ended_stays(result.values or {})
+            due += stays.update(stay_rules, record.app, inside, now_ns, record.incarnation, ended)
         for name, event in due:
             rule = rules[name]
             unix_s = record.captured.utc_ns / SECOND

@@ -211,3 +211,18 @@ def test_only_the_object_at_the_reported_place_is_exempt(tmp_path, lefts, is_new
 
     assert alarms(stays, 22, "new", dict.fromkeys(lefts, 0)) == []
     assert alarms(stays, 42, "new", dict.fromkeys(lefts, 20)) == [x for x in lefts if x > 110]
+
+
+@pytest.mark.parametrize("is_new_process", [False, True])
+def test_a_reported_object_that_has_left_exempts_no_other(tmp_path, is_new_process):
+    def alarms(stays, now_s, track, seconds, **options):
+        details = {"event_type": "entered", "class": "car", "zone": "porch", "seconds": seconds}
+        inside = [ObjectEvent(details, BOX, ("t", track), track == 3)]
+        return len(stays.update({"a": rule_with(STAY)}, "app", inside, now_s * SECOND, **options))
+
+    log = ProblemLog(tmp_path)
+    stays = LongStays("door", log)
+    assert alarms(stays, 20, 1, 20) == 1
+    assert alarms(stays, 26, 2, 0, ended={(1, "porch")}) == 0
+    stays = LongStays("door", log) if is_new_process else stays
+    assert [alarms(stays, 28, 3, 0), alarms(stays, 38, 3, 10)] == [0, 1]

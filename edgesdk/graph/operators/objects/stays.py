@@ -53,6 +53,7 @@ class Stays:
 
     def __init__(self) -> None:
         self._stays: dict[int, _Stay] = {}
+        self._ended: list[tuple[int, _Stay]] = []  # with this frame
         self._seen_ids: set[int] = set()  # inside, in this frame
         self._info: FrameInfo | None = None
         self._now_ns = 0
@@ -80,6 +81,9 @@ class Stays:
         captured_ns = captured * SECOND / info.frame_rate if info.frame_rate else 0
         self._was_held = elapsed_ns - captured_ns < _GRACE_NS
 
+        if elapsed_ns > _MAX_FRAME_INTERVAL_NS:
+            self._end_absent_stays()
+
         has_reconnected = previous is not None and previous.incarnation != info.incarnation
         if has_reconnected and not 0 <= elapsed_ns < _GRACE_NS:  # another object may be there now
             for stay in self._stays.values():
@@ -97,6 +101,15 @@ class Stays:
                 is_carried = context.motion_of(track) is not TrackMotion.OWN
                 if stay.absent_ns is None and (has_reconnected or is_carried):
                     stay.has_end = False
+
+    def _end_absent_stays(self) -> None:
+        """Ends the stays of objects that had left before a gate closed, since the next object on
+        that spot may get their track. One that a single frame has missed may still be there."""
+        for track, stay in list(self._stays.items()):
+            if stay.absent_ns is None or self._now_ns - stay.absent_ns < _GRACE_NS:
+                continue
+            if self._previous_ns - stay.absent_ns > _MAX_FRAME_INTERVAL_NS:
+                self._ended.append((track, self._stays.pop(track)))
 
     def see(
         self,
@@ -148,8 +161,6 @@ class Stays:
     def end_frame(self, context: TrackContext) -> dict[str, list[dict[str, Any]]]:
         """Returns the stays that end with this frame: ``exits`` with a length, and ``unmeasured``
         without one."""
-        exits = []
-        unmeasured = []
         for track, stay in list(self._stays.items()):
             if track in self._seen_ids or track in context.unobserved_ids:
                 continue
@@ -157,13 +168,16 @@ class Stays:
                 stay.absent_ns = max(self._now_ns - self._interval_ns, self._previous_ns)
                 if self._was_held and stay.last_ns == self._previous_ns:  # it stood there meanwhile
                     stay.last_ns = stay.absent_ns
-            if stay.is_confirmed and self._now_ns - stay.absent_ns < _GRACE_NS:
-                continue
+            if not stay.is_confirmed or self._now_ns - stay.absent_ns >= _GRACE_NS:
+                self._ended.append((track, self._stays.pop(track)))
 
-            del self._stays[track]
+        exits = []
+        unmeasured = []
+        for track, stay in self._ended:
             record = {"track_id": track, "label": stay.label}
             if stay.is_confirmed and stay.has_start and stay.has_end:
                 exits.append({**record, "seconds": stay.seconds})
             elif stay.is_confirmed and not stay.is_carried:
                 unmeasured.append(record)
+        self._ended.clear()
         return {"exits": exits, "unmeasured": unmeasured}
