@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from edgesdk.graph.operators import kinds_counting
 from edgesdk.graph.operators.track_context import NO_CONTEXT, TrackContext, TrackMotion
 from edgesdk.support.speeds import SpeedUnit, in_unit
 from edgesdk.values import Detections, Measurement
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from edgesdk.runtime.pipeline.stages import Stage
 
 EVENT_TYPES = ("appeared", "entered", "crossed")
+_ZONE_KINDS = kinds_counting("zone")
 _MAX_REMEMBERED = 10_000
 
 TrackKey = tuple[Hashable, int]
@@ -233,7 +235,7 @@ def ended_stays(outputs: Mapping[str, Any]) -> set[tuple[int, str]]:
     """Returns the track and the zone of each stay that ends with a frame's *outputs*."""
     ended = set()
     for name, value in outputs.items():
-        if isinstance(value, Measurement) and value.kind == "zone_count":
+        if isinstance(value, Measurement) and value.kind in _ZONE_KINDS:
             for stay in (*value.fields.get("exits", ()), *value.fields.get("unmeasured", ())):
                 ended.add((stay["track_id"], name))
     return ended
