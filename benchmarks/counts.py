@@ -18,6 +18,7 @@ import argparse
 import json
 import logging
 import math
+import runpy
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -25,7 +26,9 @@ from pathlib import Path
 
 import numpy as np
 
-SLACK_S = 1.5  # between a true crossing and its count, besides two frames for confirmation
+# The audit's matching, which is loaded by its path, because norfair's environment lacks edgesdk.
+MATCHING = runpy.run_path(str(Path(__file__).parents[1] / "edgesdk/history/audit/matching.py"))
+
 FRAME_MARGIN, BOX_MARGIN = 0.01, 0.05  # as in line_count
 
 Row = tuple[int, list[float], float]  # id, box and score
@@ -143,20 +146,12 @@ def score(
     *span* may be counted or not."""
     start, end = span
     required = [seconds for seconds in true if start + 2 / rate <= seconds <= end - 2 / rate]
-    optional = [seconds for seconds in true if seconds >= start and seconds not in required]
-    unmatched = list(counted)
-
-    def match(seconds: float) -> bool:
-        for candidate in unmatched:
-            if -SLACK_S <= candidate - seconds <= SLACK_S + 2 / rate:
-                unmatched.remove(candidate)
-                return True
-        return False
-
-    missed = sum(not match(seconds) for seconds in required)
-    for seconds in optional:
-        match(seconds)
-    return Counter(true=len(required), missed=missed, extra=len(unmatched))
+    possible = [seconds for seconds in true if seconds >= start]
+    matched_pairs, slack_s = MATCHING["matched_pairs"], MATCHING["SLACK_S"]
+    slack = slack_s, slack_s + MATCHING["CONFIRMING_FRAMES"] / rate
+    missed = len(required) - len(matched_pairs(required, counted, *slack))
+    extra = len(counted) - len(matched_pairs(possible, counted, *slack))
+    return Counter(true=len(required), missed=missed, extra=extra)
 
 
 def main() -> None:

@@ -33,6 +33,7 @@ from pathlib import Path
 from typing import Any
 
 import edgesdk as edge
+from edgesdk.history.audit.matching import matched_pairs
 from edgesdk.models import ModelRegistry
 from edgesdk.programs import watch
 
@@ -96,15 +97,7 @@ def encode_clip(
 
 def count_matches(true: Iterable[float], counted: Iterable[float]) -> int:
     """Returns how many *true* times can be paired with a *counted* time of their own."""
-    unmatched = sorted(counted)
-    matches = 0
-    for true_s in sorted(true):
-        for counted_s in unmatched:
-            if -EARLY_S <= counted_s - true_s <= LATE_S:
-                unmatched.remove(counted_s)
-                matches += 1
-                break
-    return matches
+    return len(matched_pairs(list(true), list(counted), EARLY_S, LATE_S))
 
 
 def score(scene: Scene, crossings: Crossings, events: int) -> Counter[str]:

@@ -75,6 +75,15 @@ def counts(
             "counts.",
         ),
     ] = None,
+    compare: Annotated[
+        Path | None,
+        Option(
+            "--compare",
+            metavar="FILE",
+            help="Judge the counts by a tally: a CSV or xlsx file with the columns time, line, "
+            "direction and, optionally, class. With --recompute, judge the present settings.",
+        ),
+    ] = None,
     place: Annotated[
         str, Option(metavar="NAME", help="Only this place. With --csv, prints its own columns.")
     ] = "",
@@ -94,6 +103,7 @@ def counts(
       edgesdk counts --config node.toml --place shop --set 12
       edgesdk counts --config node.toml --from 7d --recompute
       edgesdk counts --config node.toml --recompute --model yolox-s
+      edgesdk counts --config node.toml --compare tally.csv
     """
     from edgesdk.cli.places import set_occupancy
     from edgesdk.cli.site_time import settings_in_site_time
@@ -112,7 +122,17 @@ def counts(
     if place and (recompute or camera or name):
         raise UsageError("--place excludes --camera, --name and --recompute")
 
+    if compare is not None and (as_csv or place or step):
+        raise UsageError("--compare excludes --csv, --place and --by")
+
     settings = settings_in_site_time(config)
+    if compare is not None:
+        from edgesdk.cli.audit import AuditOptions, audit_file
+
+        options = AuditOptions(first, last, camera, name, recompute, model or "", as_json)
+        audit_file(settings, history, compare, options)
+        return
+
     query = {
         "from": _absolute(first),
         "to": _absolute(last, is_end=True),

@@ -138,7 +138,7 @@ def why(
     config: ConfigFile = None,
     param: Params = None,
 ) -> None:
-    """Find the operator that missed an object in a recorded frame.
+    """Find the operator that missed an object in a recorded frame, or why it was not counted.
 
     \b
     Example:
@@ -184,10 +184,13 @@ def _show_findings(application: str, capture_utc_ns: int, findings: Sequence[Fin
     capture_time = datetime.fromtimestamp(capture_utc_ns / 1e9)
     print(f"{application}, frame at {capture_time.isoformat(' ', 'milliseconds')}:")
     for finding in findings:
-        print(f"  {_VERBS[finding.passed]}  {finding.operator} ({finding.where}): {finding.reason}")
+        verb = _VERBS[finding.passed]
+        if finding.is_counted is not None:
+            verb = "counted" if finding.is_counted else "not counted"
+        print(f"  {verb}  {finding.operator} ({finding.where}): {finding.reason}")
     if not findings:
         print("  the application has no detector, so there is nothing to trace")
-    elif findings[-1].passed:
+    elif findings[-1].passed and findings[-1].is_counted is None:
         print("  nothing was lost: the object is in the application's results")
 
 

@@ -50,7 +50,7 @@ from edgesdk.history.store.values import STORED_WITHIN_NS, VALUES_FILE
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.node.recount.estimate import RecountEstimate
 from edgesdk.node.recount.peer_recordings import own_names, recorded_elsewhere
-from edgesdk.node.recount.report import CameraRecount, report_of
+from edgesdk.node.recount.report import CameraRecount, LineRecount, report_of
 from edgesdk.runtime.models.manager import Progress
 from edgesdk.runtime.node_spec import cache_directory, node_name
 from edgesdk.support.durations import format_count, format_time
@@ -90,6 +90,26 @@ def compared_reports(
     # This comes first, so that a running node has time to store its latest detections.
     other_report = _report(settings, other, stored, camera, name)
     return _report(settings, configured, stored, camera, name), other_report
+
+
+def recounted_lines(
+    settings: Config, history: Path | None, stored: CountReport, camera: str, model: str
+) -> LineRecount:
+    """Counts the period of *stored* on *camera* again, with the detector *model* unless that is
+    empty, and keeps each crossing. Progress goes to stderr. Raises EdgeError."""
+    archive = Archive(history_root(settings, history))
+    recounter = _Recounter(
+        settings, archive, stored, "", model=model, min_gap_us=_MIN_COMPARED_GAP_US, is_brief=True
+    )
+    if model:
+        recounter.print_estimate(camera)
+    recount = LineRecount("", camera, "")
+    folder = recounter.folders[camera]
+    recounter.count_camera(recount, folder)
+    for app, plan, _ in recounter.counting_applications(camera, folder):
+        recount.plans[app.name] = plan
+    recount.notes += dict.fromkeys(recounter.notes)
+    return recount
 
 
 def _report(
@@ -160,7 +180,8 @@ class _Recounter:
     """Counts cameras of *archive* in the periods of the report *stored*; only the counter *name*,
     unless that is empty. ``notes`` says why counts are missing or may be wrong.
 
-    With a *model*, that replaces the detectors, and only the requested period is counted.
+    With a *model*, that replaces the detectors. Only the requested period is counted then, and if
+    the recount *is_brief*.
     """
 
     def __init__(
@@ -173,6 +194,7 @@ class _Recounter:
         model: str = "",
         now_s: float = 0,
         min_gap_us: int = MIN_GAP_US,
+        is_brief: bool = False,
     ) -> None:
         self.folders = {own: own for own in settings.cameras} | camera_folders(settings, archive)
         archive.check_version(self.folders.values())
@@ -191,7 +213,7 @@ class _Recounter:
             (start_s * SECOND_US, min(end_s * SECOND_US, now_us))
             for start_s, end_s in self.periods.requested()
         ]
-        self._spans = [self._period] if model else [week_earlier, self._period, today]
+        self._spans = [self._period] if model or is_brief else [week_earlier, self._period, today]
         self.whole_span = week_earlier[0], now_us
         self._settled_us = now_us - STORED_WITHIN_NS // MICROSECOND
 
@@ -205,7 +227,7 @@ class _Recounter:
             for name, folder in self.folders.items():
                 span_us = self._recorded_period(folder) if camera in ("", name) else None
                 if span_us is not None:
-                    for app, *_ in self._counting_applications(name, folder):
+                    for app, *_ in self.counting_applications(name, folder):
                         estimate.add(self._span(span_us), app, folder)
             duration_ns = estimate.duration_ns() if estimate.frames else 0
 
@@ -226,7 +248,7 @@ class _Recounter:
         for name, folder in self.folders.items():
             if camera not in ("", name):
                 continue
-            for app, plan, counters in self._counting_applications(name, folder):
+            for app, plan, counters in self.counting_applications(name, folder):
                 gaps += self._gaps(name, folder, self._counting(app, plan, counters, folder))
         if gaps:
             console.print(
@@ -266,7 +288,7 @@ class _Recounter:
         hours = _with_progress(f"checking the detections of {camera}", self._settled_hours(folder))
         return counting.gaps(hours, self._min_gap_us)
 
-    def _counting_applications(
+    def counting_applications(
         self, camera: str, folder: str
     ) -> Iterator[tuple[Application[Any], ExecutionPlan, dict[CounterName, CounterKind]]]:
         """Yields each application that has counters to count, with its plan and those counters."""
@@ -295,7 +317,7 @@ class _Recounter:
     def count_camera(self, recount: CameraRecount, folder: str) -> None:
         """Gives *recount* the present counters of the camera in *folder*, and their counts."""
         recount.counters.clear()
-        for app, plan, counters in self._counting_applications(recount.camera, folder):
+        for app, plan, counters in self.counting_applications(recount.camera, folder):
             recount.counters |= counters
             counting = self._counting(app, plan, counters, folder)
             if not counting.needs_pipeline:

@@ -15,8 +15,11 @@ from edgesdk.capture.recording.files import hour_folder
 from edgesdk.errors import HistoryError, UsageError
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.history.events.summary import Box
+from edgesdk.history.operation_body import MissQuery
+from edgesdk.history.replay.counter_findings import counter_findings, miss_reason
 from edgesdk.history.replay.diagnosis import Finding, explain
 from edgesdk.history.replay.evaluation import EvaluatedFrame, evaluate, evaluate_all
+from edgesdk.history.replay.trails import StoredTrail
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.frame_annotations import VERDICTS_FILE, read_verdicts
 from edgesdk.history.video.frames import jpeg_of, pixels_of, written_frame_ns
@@ -133,7 +136,20 @@ class FrameDetails:
         findings = explain(plan, frame, place)
         if all(finding.passed is not False for finding in findings):
             findings += self._live_failures(camera, frame.info.capture_utc_ns)
+        findings += counter_findings(self._archive, plan, camera, frame.info, place)
         return [finding.to_json() for finding in findings]
+
+    def miss_reason(self, miss: MissQuery) -> str:
+        """Returns why a line has not counted a true crossing. Raises HistoryError."""
+        plan = self._plan()
+        index = (
+            None if plan is None else plan.outputs.get((miss.app, miss.camera), {}).get(miss.line)
+        )
+        if plan is None or index is None or plan.operators[index].counts != "line":
+            return "unknown, because the node that has this video does not run the line now"
+        trail = StoredTrail(self._archive, plan, miss.camera, miss.app, miss.line)
+        counted_ns = [round(at_ms * MILLISECOND) for at_ms in miss.counted]
+        return miss_reason(trail, miss.direction, miss.at_ns, counted_ns)
 
     def _live_failures(self, camera: str, utc_ns: int) -> list[Finding]:
         """Reports the applications whose live result for this frame was not ``ok``."""

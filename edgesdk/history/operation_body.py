@@ -40,6 +40,21 @@ class OperationBody(msgspec.Struct, frozen=True, kw_only=True):
         return _to_ns(self.until)
 
 
+class HeatQuery(OperationBody, frozen=True, kw_only=True):
+    """Asks for the heat of a period: that of the class *label*, or of all."""
+
+    label: BoundedName = ""
+
+
+class MissQuery(OperationBody, frozen=True, kw_only=True):
+    """Asks why a *line* of *app* has missed a crossing. *counted* has its counts near that time."""
+
+    app: BoundedName
+    line: BoundedName
+    direction: Literal["in", "out"]
+    counted: Annotated[list[_Time], msgspec.Meta(max_length=1000)] = []
+
+
 def _to_ns(milliseconds: float) -> int:
     """Rounds to microseconds, which a browser's numbers hold exactly."""
     return round(milliseconds * 1000) * 1000

@@ -11,14 +11,24 @@ import numpy as np
 
 from edgesdk.errors import CaptureError, HistoryError, UsageError
 from edgesdk.history import view_requests as requests
+from edgesdk.history.counts.camera_counts import CameraCounts
+from edgesdk.history.counts.copies import CounterId, SourcedLog
+from edgesdk.history.counts.logs import TimeSpan
 from edgesdk.history.counts.node_counts import CountReader
 from edgesdk.history.counts.repeated_events import repeated_crossings
+from edgesdk.history.events.heat_maps import HeatMap, read_heat_map
 from edgesdk.history.events.index import EventIndex, EventQuery, EventRow, bounded_names
 from edgesdk.history.events.marks import show_marks
 from edgesdk.history.events.summary import PEAK_US, highest
 from edgesdk.history.frame_details import FrameDetails
 from edgesdk.history.mark_operations import MarkOperations
-from edgesdk.history.operation_body import NodeTimeline, OperationBody, PreparedClip, TimelineRow
+from edgesdk.history.operation_body import (
+    HeatQuery,
+    NodeTimeline,
+    OperationBody,
+    PreparedClip,
+    TimelineRow,
+)
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.view_requests import NodeEvents
 from edgesdk.support.node_requests import UNKNOWN_VERB
@@ -96,6 +106,9 @@ class HistoryOperations:
             ),
             requests.MOMENT.bind(lambda body: frames.frame_outputs(body.camera, body.at_ns)),
             requests.WHY.bind(lambda body: frames.trace(body.camera, body.at_ns, body.place)),
+            requests.MISS.bind(frames.miss_reason),
+            requests.LOGS.bind(self._logs),
+            requests.HEAT.bind(self._heat_map),
             requests.LOCATE.bind(self._locate),
             requests.OVERLAY.bind(self._overlay),
             requests.PLAYBACK.bind(lambda body: self._clips.playback(body)),
@@ -206,6 +219,22 @@ class HistoryOperations:
                 row.found.append((offset_us // step_us, count, (start_us + offset_us) // 1000))
             timeline.cameras[camera] = row
         return timeline
+
+    def _logs(self, body: OperationBody) -> list[SourcedLog]:
+        """Returns what all nodes are known to have counted in the hour of the requested time."""
+
+        def silences(span: TimeSpan) -> dict[CounterId, list[TimeSpan]]:
+            by_name = self._access.silences(body.camera, span)
+            return {(app, output, "line"): spans for (app, output), spans in by_name.items()}
+
+        counts = CameraCounts(body.camera, self._archive.root / body.camera, self._index, silences)
+        copy = counts.export([body.at_ns // HOUR * HOUR // MICROSECOND])
+        return [log for _, logs in copy.hours for log in logs]
+
+    def _heat_map(self, body: HeatQuery) -> HeatMap:
+        period = body.at_ns // MICROSECOND, body.until_ns // MICROSECOND
+        may_write = self._access.owns(body.camera)
+        return read_heat_map(self._archive, body.camera, period, body.label, may_write=may_write)
 
     def _locate(self, body: OperationBody) -> float | None:
         """Returns the time at which a playback would begin."""

@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from edgesdk.errors import HistoryError, UsageError
+from edgesdk.history.events.heat_maps import HeatMap, summed_heat_maps
 from edgesdk.history.operation_body import OperationBody, PreparedClip, converted
 from edgesdk.history.shared_periods import RecordedPart, merged_row, missing_periods, recorded_parts
-from edgesdk.history.view_requests import EXPORT, LOCATE, MOMENT, PLAYBACK, READ, TIMELINE
+from edgesdk.history.view_requests import EXPORT, HEAT, LOCATE, MOMENT, PLAYBACK, READ, TIMELINE
 from edgesdk.support.node_requests import fan_out
 
 if TYPE_CHECKING:
@@ -53,6 +54,8 @@ class SharedRecordings:
             return self._read(body, preferred)
         if request is EXPORT:
             return self._export(body, preferred)
+        if request is HEAT:
+            return self._heat_map(body)
 
         node = self._locate(body, preferred)
         reply = self._ask(node, request, body)
@@ -84,6 +87,18 @@ class SharedRecordings:
         timeline.step_ms = max(part.step_ms for part in replies.answers.values())
         timeline.complete = all(part.complete for part in replies.answers.values())
         return timeline
+
+    def _heat_map(self, body: Any) -> HeatMap | None:
+        replies = fan_out(lambda node: self._ask(node, HEAT, body), self._holders(body.camera))
+        parts = [part for part in replies.answers.values() if part is not None]
+        if not parts and replies.errors:
+            raise next(iter(replies.errors.values()))
+        if not parts:
+            return None
+        heat_map = summed_heat_maps(parts)
+        for node, error in replies.errors.items():
+            heat_map.notes.append(f"the times when node {node} ran the camera are missing: {error}")
+        return heat_map
 
     def _holders(self, camera: str) -> list[str]:
         """Returns the nodes that may have recordings of *camera*, including former ones."""

@@ -10,13 +10,17 @@ import msgspec
 
 from edgesdk.errors import UsageError
 from edgesdk.history.corrections.report import CameraLearning
+from edgesdk.history.counts.copies import SourcedLog
 from edgesdk.history.counts.node_counts import CountRequest, NodeCounts
+from edgesdk.history.events.heat_maps import HeatMap
 from edgesdk.history.events.index import MAX_EVENTS, EventQuery, EventRow, Position
 from edgesdk.history.events.marks import EventMark, MarkedTrack
 from edgesdk.history.operation_body import (
     BoundedName,
     ClipChunk,
+    HeatQuery,
     LearningAction,
+    MissQuery,
     NodeTimeline,
     OperationBody,
     PreparedClip,
@@ -105,7 +109,11 @@ OVERLAY = _frame_request("overlay", dict[str, Any])
 PLAYBACK = _frame_request("playback", PreparedClip)
 EXPORT = _frame_request("export", PreparedClip, timeout_s=300.0)
 READ = _frame_request("read", ClipChunk)
-FRAME_READS = (IMAGE, THUMBNAIL, MOMENT, WHY, LOCATE, OVERLAY, PLAYBACK, EXPORT, READ)
+LOGS = _frame_request("logs", list[SourcedLog])
+HEAT = HistoryRequest("heat", HeatQuery, cast("type[HeatMap | None]", HeatMap | None))
+MISS = HistoryRequest("miss", MissQuery, cast("type[str | None]", str | None))
+_OF_FRAMES = (IMAGE, THUMBNAIL, MOMENT, WHY, LOCATE, OVERLAY, PLAYBACK, EXPORT, READ)
+FRAME_READS = (*_OF_FRAMES, LOGS, HEAT, MISS)
 
 # These need the same permission, and change a camera's marks or its update.
 ANNOTATE = HistoryRequest("annotate", Verdict, type(None))

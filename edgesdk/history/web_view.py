@@ -93,6 +93,7 @@ class HistoryPage:
             "csv": self._csv,
             "learning": self._learning,
             "search": self._search,
+            "tallies": self._tallies,
             "step": lambda body: self._step(node, body),
             "places": lambda body: self._places(node, body.get("correction")),
         }
@@ -320,6 +321,16 @@ class HistoryPage:
 
         cameras, absent = self._ask_all(LEARNING, {})
         return {"node": self._access().node, "nodes": cameras, "absent": absent}
+
+    def _tallies(self, body: Mapping[str, Any]) -> object:
+        from edgesdk.history.audit.audits import answer_tallies
+        from edgesdk.history.audit.tally import TallyStore
+        from edgesdk.runtime.node_spec import state_directory
+
+        if self._node is None:
+            raise UsageError("only a running node keeps tallies")
+        store = TallyStore(state_directory(self._node.config.node) / "tallies")
+        return answer_tallies(store, body, self.call)
 
     def _search(self, body: Mapping[str, Any]) -> object:
         if self._node is None:

@@ -27,6 +27,8 @@ from edgesdk.node.history import history_of
 from edgesdk.node.integration_services import HomeAssistantService, NotificationService, PoolService
 from edgesdk.node.member import member_of
 from edgesdk.node.memory_releaser import MemoryReleaser
+from edgesdk.node.paths.line_monitor import LineMonitor
+from edgesdk.node.paths.previews import PathPreviews
 from edgesdk.node.result_buffer import ResultBuffer
 from edgesdk.node.search_service import SearchService
 from edgesdk.node.watch_editor import WatchEditor
@@ -120,7 +122,9 @@ class NodeServices(NodeHost):
         self._search = SearchService(node, member)
         self._outcomes = OutcomeMonitor(node, member)
         overview = ClusterOverview(node, member, self._pool.latency, lambda: self._disks.free_bytes)
-        editor = WatchEditor(agent, self.source, member, lambda: self._places)
+        lines = LineMonitor(node)
+        paths = PathPreviews(node, member, lines.advice_on)
+        editor = WatchEditor(agent, self.source, member, paths.preview, lambda: self._places)
         self.web = WebListeners(node, overview, editor)
 
         services: list[NodeService] = [self._pool]  # first, because an NVR is waiting
@@ -155,6 +159,8 @@ class NodeServices(NodeHost):
             self._notifications,
             overview,
             editor,
+            lines,
+            paths,
             self.web,
             self._search,
             ConfigRefresher(agent, self.source),

@@ -85,11 +85,13 @@ class WatchEditor(NodeService):
         agent: Agent,
         source: ConfigSource,
         member: Member | None,
+        paths: Callable[[str, bytes], object],
         places: Callable[[], PlaceService | None] = lambda: None,
     ) -> None:
         self._agent = agent
         self._source = source
         self._member = member
+        self._paths = paths
         self._places = places
         self._forwarded: WeakKeyDictionary[Application[Any], dict[str, Any] | None]
         self._forwarded = WeakKeyDictionary()
@@ -126,6 +128,9 @@ class WatchEditor(NodeService):
             # The editor's file has the settings that run here, and this node's may lack the camera.
             node = self._editor() or "each node of the camera"
             return replace(self._running_settings(camera), refusal=str(error), node=node)
+
+    def paths(self, camera: str, request: bytes) -> object:
+        return self._paths(camera, request)
 
     def save(self, camera: str, request: bytes, account: str) -> WatchSettings:
         try:

@@ -82,7 +82,7 @@ class Owner:
         self.running = start_node(self.file, **options)
         self.agent = self.running.agent
         self.node = self.running.node
-        self.editor = WatchEditor(self.agent, self.running.config_source, None)
+        self.editor = WatchEditor(self.agent, self.running.config_source, None, None)
         return self.running
 
     def save(self, params):

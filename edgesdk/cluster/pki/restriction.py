@@ -19,6 +19,7 @@ _ITS_OWN_CAMERAS = {
     "activity",
     "camera.diagnosis",
     "camera.own_watch",
+    "camera.paths",
     "cameras.images",
     "cameras.list",
     "cameras.live",

@@ -1,1 +1,1 @@
-"""What the lines of one stream of tracks measure together: origins and speeds."""
+"""What follows from the tracks and the counters of one stream: origins, speeds and paths."""

@@ -38,7 +38,8 @@ from edgesdk.values import Detections, Measurement
 _Side = Annotated[int, msgspec.Meta(ge=-1, le=1)]
 _Coordinate = TypeVar("_Coordinate", float, NDArray[np.float64])
 
-_BOX_MARGIN = 0.05  # the minimum jitter of a detector's boxes, as a fraction of their height
+USUAL_MARGIN = 0.01  # the default of line_count, as a fraction of the frame's height
+BOX_MARGIN = 0.05  # the minimum jitter of a detector's boxes, as a fraction of their height
 # A line is extended by this fraction of its length: many end at the last pixel, not at the border.
 _END_TOLERANCE = 0.01
 # A steady step is less than five times the one before. An edge that moves five times as far as the
@@ -247,7 +248,7 @@ class LineCount:
         x, y = crowd.anchors(self._anchor)[:, 0]
         distances = line.distance(x * crowd.info.width / height, y)
         lengths = np.abs(distances)
-        margins = _BOX_MARGIN * (crowd.boxes[:, 3] - crowd.boxes[:, 1]) / height
+        margins = BOX_MARGIN * (crowd.boxes[:, 3] - crowd.boxes[:, 1]) / height
         is_clear = lengths > np.maximum(margins, self._margin)
 
         objects = self._bystanders.active_objects(crowd, np.copysign(is_clear, distances))
@@ -328,7 +329,7 @@ class LineCount:
         y = min(max(y, 0.0), 1.0)
 
         distance = line.distance(x, y)
-        margin = max(_BOX_MARGIN * (box[3] - box[1]) / height, self._margin)
+        margin = max(BOX_MARGIN * (box[3] - box[1]) / height, self._margin)
         side = 0
         if abs(distance) > margin:
             side = 1 if distance > 0 else -1

@@ -77,6 +77,12 @@ def histograms_of(objects: Iterable[tuple[Series, int, int]]) -> Histograms:
     return _packed(Cells(list(numbers), *np.unique(np.array(keys, np.int64), return_counts=True)))
 
 
+def weighted_histogram(series: Series, rows: Column, bins: Column, weights: Column) -> Histograms:
+    """Adds up the *weights* of objects in one *series*, and rounds each cell's sum."""
+    keys, cell_of = np.unique(rows * BINS + bins, return_inverse=True)
+    return _packed(Cells([series], keys, np.bincount(cell_of, weights).round().astype(np.int64)))
+
+
 def added(parts: Iterable[tuple[Histograms, Column | None]]) -> Histograms | None:
     """Returns the sum of *parts*; None if that is empty. Each part comes with the new row of each
     of its rows, which is -1 to leave it out, or with None to keep them."""

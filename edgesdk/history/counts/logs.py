@@ -113,7 +113,7 @@ def counter_logs(results: ResultColumns, summary: EventSummary) -> dict[str, Cou
         if not len(frames):
             continue
 
-        is_continued = _is_continued(results, frames)
+        is_continued = is_continued_between(results, frames)
         analysed = _spans(results.utc_us[frames], is_continued)
         is_unreliable = is_continued & np.isin(frames[1:], results.unreliable_frames)
         spans = _spans(results.utc_us[frames], is_unreliable)
@@ -127,7 +127,7 @@ def counter_logs(results: ResultColumns, summary: EventSummary) -> dict[str, Cou
     return logs
 
 
-def _is_continued(results: ResultColumns, frames: Column) -> Column:
+def is_continued_between(results: ResultColumns, frames: Column) -> Column:
     """Returns whether the camera was analysed without a break between each two *frames*."""
     is_same_connection = np.diff(results.incarnation[frames]) == 0
     is_same_process = np.diff(results.sequence[frames]) >= 0
@@ -182,7 +182,9 @@ def _entries(results: ResultColumns, output: str) -> list[tuple[int, str, str]]:
     totals = results.totals[output, "zone"]
     frames = np.flatnonzero(totals >= 0)
     growth = np.zeros(len(totals), np.int64)
-    growth[frames[1:]] = np.maximum(np.diff(totals[frames]), 0) * _is_continued(results, frames)
+    growth[frames[1:]] = np.maximum(np.diff(totals[frames]), 0) * is_continued_between(
+        results, frames
+    )
 
     labels = {}  # by time and track, because a crash may leave a result twice
     for report in results.zones:

@@ -18,7 +18,9 @@ import msgspec
 from msgspec.structs import replace
 
 from edgesdk.errors import HistoryError
+from edgesdk.history.counts.histograms import Histograms
 from edgesdk.history.counts.logs import CounterLog, SlotCounts, counter_logs, in_slots, joined_logs
+from edgesdk.history.events.heat import heat_of, joined_heat
 from edgesdk.history.events.levels import joined_levels, zone_levels
 from edgesdk.history.events.result_columns import ask_reader, columns_of, decode_lines
 from edgesdk.history.events.summary import EventSummary, ResultColumns, highest, joined, summarise
@@ -59,7 +61,8 @@ class CacheHeader(msgspec.Struct, frozen=True):
     *read* counts the bytes of JSON lines that are included. The last of those lines begins at
     *last_line* and has the CRC-32 *check*. *outline* has only the tracks that may continue in
     another hour, and coarse peaks. *error* is why the results could not be read. *counts* has
-    those of each line and zone.
+    those of each line and zone. If it *has_heat*, that is the file's next line; the caches of
+    releases up to 0.10 lack it.
     """
 
     packed: tuple[tuple[str, int, int], ...] = ()
@@ -74,6 +77,7 @@ class CacheHeader(msgspec.Struct, frozen=True):
     error: str = ""
     counts: dict[str, SlotCounts] = {}
     top_speed: float = 0.0
+    has_heat: bool = False
 
 
 class CachedEvents(NamedTuple):
@@ -82,9 +86,11 @@ class CachedEvents(NamedTuple):
     header: CacheHeader = CacheHeader()
     summary: EventSummary = EventSummary()
     logs: Mapping[str, CounterLog] = {}
+    heat: Histograms | None = None
 
 
 _HEADER = msgspec.json.Decoder(CacheHeader)
+_HEAT: msgspec.json.Decoder[Histograms | None] = msgspec.json.Decoder(Histograms | None)
 _SUMMARY = msgspec.json.Decoder(EventSummary)
 _LOGS = msgspec.json.Decoder(dict[str, CounterLog])
 
@@ -117,14 +123,24 @@ def read_header(files: ResultFiles) -> CacheHeader | None:
     return None
 
 
-def read_cache(files: ResultFiles) -> CachedEvents | None:
-    """Returns the cache of *files*; None if it is missing, damaged or outdated."""
+def read_cache(files: ResultFiles, *, only_heat: bool = False) -> CachedEvents | None:
+    """Returns the cache of *files*; None if it is missing, damaged or outdated. With *only_heat*,
+    it has no summary and no logs."""
     with suppress(*_UNREADABLE), open(files.path(EVENTS_SUFFIX), "rb") as stream:
         header = _header_in(stream)
         if header is not None and applies_to(header, files):
+            heat = _HEAT.decode(stream.readline(_PART_BYTES)) if header.has_heat else None
+            if only_heat:
+                return CachedEvents(header, heat=heat)
             summary = _SUMMARY.decode(stream.readline(_PART_BYTES))
-            return CachedEvents(header, summary, _LOGS.decode(stream.read(_PART_BYTES)))
+            return CachedEvents(header, summary, _LOGS.decode(stream.read(_PART_BYTES)), heat)
     return None
+
+
+def completed(files: ResultFiles) -> CachedEvents:
+    """Returns the :func:`updated` cache of *files*, which is made anew if it lacks its heat."""
+    cached = read_cache(files)
+    return updated(files, cached if cached and cached.header.has_heat else None)
 
 
 def _header_in(stream: BinaryIO) -> CacheHeader | None:
@@ -174,7 +190,7 @@ def _summarise_in_child(request: bytes) -> bytes:
         if summaries and time.monotonic() > deadline_s:
             break
         try:
-            summaries.append(updated(files, read_cache(files)))
+            summaries.append(completed(files))
         except FileNotFoundError:  # packed or deleted meanwhile
             summaries.append(CachedEvents())
         except OSError as error:
@@ -183,7 +199,7 @@ def _summarise_in_child(request: bytes) -> bytes:
 
 
 def _with_new_lines(cached: CachedEvents, files: ResultFiles) -> CachedEvents:
-    header, summary, logs = cached
+    header, summary, logs, heat = cached
     with open(files.path(".jsonl"), "rb") as stream:
         while header.read < files.lines:
             # The previous result is read again: a crossing's direction is its difference.
@@ -198,15 +214,16 @@ def _with_new_lines(cached: CachedEvents, files: ResultFiles) -> CachedEvents:
             levels = joined_levels(summary.levels, chunk.summary.levels)
             summary = replace(joined(summary, chunk.summary), levels=levels)
             logs = joined_logs(logs, chunk.logs)
+            heat = joined_heat([heat, chunk.heat])
 
             end = header.last_line + sum(map(len, lines))
             check = zlib.crc32(lines[-1])
             header = replace(header, read=end, last_line=end - len(lines[-1]), check=check)
-    return CachedEvents(header, summary, logs)
+    return CachedEvents(header, summary, logs, heat)
 
 
 def _with_updated_header(cached: CachedEvents) -> CachedEvents:
-    header, summary, logs = cached
+    header, summary, logs, heat = cached
     crossings = sum(event.crossing for event in summary.events)
     peaks = highest(summary.peaks, OUTLINE_PEAK_US)
     header = replace(
@@ -219,12 +236,12 @@ def _with_updated_header(cached: CachedEvents) -> CachedEvents:
         counts={output: in_slots(log) for output, log in logs.items()},
         top_speed=max((event.speed or 0.0 for event in summary.events), default=0.0),
     )
-    return CachedEvents(header, summary, logs)
+    return CachedEvents(header, summary, logs, heat)
 
 
 def _summarised(header: CacheHeader, columns: ResultColumns) -> CachedEvents:
     summary = replace(summarise(columns), levels=zone_levels(columns))
-    return CachedEvents(header, summary, counter_logs(columns, summary))
+    return CachedEvents(header, summary, counter_logs(columns, summary), heat_of(columns))
 
 
 def save_cache(files: ResultFiles, cached: CachedEvents) -> None:
@@ -240,11 +257,13 @@ def save_cache(files: ResultFiles, cached: CachedEvents) -> None:
         with suppress(FileNotFoundError), file.open("rb") as stream:
             if not EVENTS_TAG.startswith(stream.read(len(EVENTS_TAG))):
                 return  # a file of the user
-        write_atomically(file, _TAG + b"\n".join(map(msgspec.json.encode, cached)))
+        heat = [cached.heat] if cached.header.has_heat else []
+        parts = [cached.header, *heat, cached.summary, cached.logs]
+        write_atomically(file, _TAG + b"\n".join(map(msgspec.json.encode, parts)))
 
 
 def _of_packed(files: ResultFiles) -> CachedEvents:
-    header = CacheHeader(files.packed)
+    header = CacheHeader(files.packed, has_heat=True)
     if not files.packed:
         return CachedEvents(header)
 

@@ -369,7 +369,7 @@ class EventIndex:
 
         summary = header.outline
         if not only_outline:
-            header, summary, _ = self._cached_events(files)
+            header, summary, *_ = self._cached_events(files)
 
         outline_at = cache(partial(self._outline, files))
         tracks = CrossingTracks(summary.events)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
@@ -15,9 +16,12 @@ from edgesdk.history.events.cache import ResultFiles, read_cache, read_header, r
 from edgesdk.history.store.hour_files import COUNTS_FILE
 from edgesdk.history.store.line_types import line_types
 from edgesdk.support.child import Child
+from edgesdk.support.time_units import DAY, MICROSECOND
 
 # Fewer new results than this are read when they are requested.
 _BEHIND_BYTES = 256 << 10
+# Older caches of release 0.10 get their heat when it is requested.
+_HEAT_AHEAD_NS = 31 * DAY
 
 
 class _Refresh(msgspec.Struct):
@@ -31,14 +35,16 @@ def _is_behind(files: ResultFiles) -> bool:
     header = read_header(files)
     if header is None or not cache.applies_to(header, files):
         return bool(files.packed) or files.lines > _BEHIND_BYTES
-    return files.lines - header.read > _BEHIND_BYTES
+    last_us = header.outline.last.utc_us if header.outline.last else 0
+    lacks_heat = not header.has_heat and time.time_ns() - last_us * MICROSECOND < _HEAT_AHEAD_NS
+    return lacks_heat or files.lines - header.read > _BEHIND_BYTES
 
 
 def refresh_hour(folder: str) -> None:
     """Updates the caches in an hour's *folder*, in this process."""
     for files in filter(_is_behind, result_files(folder)):
         with suppress(EdgeError, OSError):  # a request for these events reports it
-            cache.save_cache(files, cache.updated(files, read_cache(files)))
+            cache.save_cache(files, cache.completed(files))
             if files.lines:
                 line_types(files.path(".jsonl"), remember=True)
 

@@ -30,22 +30,25 @@ _TYPICAL_SCORE_RATIO = 1.5  # other objects' scores are mentioned if they are th
 
 class Finding(NamedTuple):
     """Describes what one operator did with the object. *passed* says whether it output the object,
-    and is None if it is one of several suspects.
+    and is None if it is one of several suspects. A line or a zone says whether the object
+    *is_counted*; one that it has not come near has not lost it.
     """
 
     operator: str
     where: str
     passed: bool | None
     reason: str
+    is_counted: bool | None = None
 
     def to_json(self) -> dict[str, object]:
         """Returns the document of ``POST /past/why``, whose keys are released."""
-        return {
+        document = {
             "operator": self.operator,
             "where": self.where,
             "kept": self.passed,
             "why": self.reason,
         }
+        return {**document} if self.is_counted is None else {**document, "counted": self.is_counted}
 
 
 class _Chain(NamedTuple):

@@ -40,7 +40,7 @@ class EvaluatedFrame(NamedTuple):
     *regions* holds the regions of detectors that run on regions, by operator index. *damage* names
     a file of stored values that could not be read. *updates* has each detector that the camera's
     update has changed, by operator index, with its name as in provenance. *view_moves* is
-    whether a moving view has suspended a counter.
+    whether a moving view has suspended a counter. *contexts* has that of each tracker.
     """
 
     info: FrameInfo
@@ -51,6 +51,7 @@ class EvaluatedFrame(NamedTuple):
     damage: str = ""
     updates: Mapping[int, str] = MappingProxyType({})
     view_moves: bool = False
+    contexts: Mapping[int, TrackContext] = MappingProxyType({})
 
     @property
     def detections(self) -> dict[int, Detections]:
@@ -185,6 +186,7 @@ class Evaluation:
                 frame.regions,
                 updates=frame.updates,
                 view_moves=view_moves,
+                contexts=frame.contexts,
             )
 
     def _evaluate(self, stage: Stage, frame: _Frame) -> None:

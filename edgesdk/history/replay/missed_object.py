@@ -37,6 +37,7 @@ def trace_object(
     traces the object at *place*. *run* processes a span, and returns the plan that it used.
     """
     from edgesdk.capture.recording.recorder import hour_folder
+    from edgesdk.history.replay.counter_findings import FOLLOWED_NS, counter_findings
     from edgesdk.history.replay.diagnosis import Finding, explain
     from edgesdk.history.replay.evaluation import evaluate
     from edgesdk.history.results import live_end
@@ -78,4 +79,8 @@ def trace_object(
                 f"in the live run, this frame was {state} ({live_reason or 'after its deadline'})"
             )
             findings.append(Finding("the node", application.name, False, reason))
+
+    if any(operator.counts == "line" or operator.is_zone for operator in plan.operators):
+        plan = run(Span(archive, utc_ns - FOLLOWED_NS, utc_ns + FOLLOWED_NS), application)
+        findings += counter_findings(archive, plan, camera, frame.info, place)
     return frame.info, findings

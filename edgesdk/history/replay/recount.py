@@ -14,7 +14,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.capture.recording.files import hour_folder
+from edgesdk.graph.counting.paths import TrailFrame
 from edgesdk.graph.node import ANALYSED_BY_CAMERA
+from edgesdk.graph.operators.rotation import rotated_context, rotated_detections, rotated_frame
+from edgesdk.graph.operators.track_context import NO_CONTEXT
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.history.counts.logs import (
     HOUR_US,
@@ -210,12 +213,33 @@ class StoredCounting:
 
     def results(self, span: TimeSpan) -> Iterator[ResultLine]:
         """Yields the counters' results in *span*. Tracks continue from the previous call."""
+        return map(self._result, self._frames(span))
+
+    def trail(self, span: TimeSpan, output: str) -> Iterator[TrailFrame]:
+        """Yields the tracks that the counter *output* gets in *span*, as :meth:`results` does."""
+        counter = self._graph.stages[self._counters[output]]
+        tracker = self._graph.stages.get(counter.tracker, counter)
+        previous_step = tracker.step
+        for frame in self._frames(span):
+            if counter.index not in frame.values:
+                continue
+            info = frame.info
+            tracks = frame.values[counter.inputs[0]]
+            context = frame.contexts.get(counter.tracker, NO_CONTEXT)
+            if degrees := self.stored.rotation(self._folder, info):
+                tracks = rotated_detections(tracks, info, degrees)
+                context = rotated_context(context, info, degrees)
+                info = rotated_frame(info, degrees)
+            yield TrailFrame(info, tracks, context, tracker.step is not previous_step)
+            previous_step = tracker.step
+
+    def _frames(self, span: TimeSpan) -> Iterator[EvaluatedFrame]:
         rows = self._rows(span)
         # The samplers must choose among the frames that reached them live.
         rows = rows[self._was_sampled(rows)]
         self.stored.add_rows(rows)
         with closing(self.stored):
-            yield from map(self._result, self._evaluation.frames(rows))
+            yield from self._evaluation.frames(rows)
 
     def _was_sampled(self, rows: NDArray[np.void]) -> _Flags:
         was_sampled = np.zeros(len(rows), np.bool_)

@@ -9,8 +9,9 @@ from functools import partial
 
 import numpy as np
 
+from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.history.counts.days import DayCounts, add_hour
-from edgesdk.history.counts.logs import SECOND_US, CounterLog, TimeSpan, in_slots
+from edgesdk.history.counts.logs import SECOND_US, CounterLog, TimeSpan, in_slots, joined_logs
 from edgesdk.history.counts.node_counts import (
     NodeCounter,
     NodeCounts,
@@ -48,6 +49,20 @@ class CameraRecount:
         day_us = hour_us - hour_us % (DAY // MICROSECOND)
         day = self.days.setdefault(day_us, DayCounts({}, {}, {}, []))
         add_hour(day.counters.setdefault(app, {}), hour_us, output, in_slots(log))
+
+
+@dataclass
+class LineRecount(CameraRecount):
+    """Keeps the *logs* of the lines themselves, with the *plans* by application that gave them."""
+
+    logs: dict[CounterName, CounterLog] = field(default_factory=dict)
+    plans: dict[str, ExecutionPlan] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+
+    def add(self, app: str, output: str, hour_us: int, log: CounterLog) -> None:
+        if log.kind == "line":
+            earlier = self.logs.get((app, output), CounterLog("line", [], [], []))
+            self.logs[app, output] = joined_logs({output: earlier}, {output: log})[output]
 
 
 def report_of(

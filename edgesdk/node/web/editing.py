@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from msgspec.structs import replace
 from starlette.concurrency import run_in_threadpool
 from starlette.requests import Request
@@ -23,7 +25,7 @@ NO_RIGHT = "your account may not edit; on the node, run: edgesdk account NAME --
 
 
 def editing_routes(editor: WatchEditing) -> list[Route]:
-    """Returns the routes of ``/cameras/NAME/watch``."""
+    """Returns the routes of ``/cameras/NAME/watch`` and ``/cameras/NAME/paths``."""
 
     async def settings(request: Request) -> Response:
         """Returns the ``classes``, ``score``, ``zones``, ``lines``, ``ignore``, ``ignore_motion``
@@ -48,25 +50,38 @@ def editing_routes(editor: WatchEditing) -> list[Route]:
         if not request.scope.get(MAY_EDIT, True):
             return PlainTextResponse(f"{NO_RIGHT}\n", 403)
         account = account_of(request)
+        return await _answer(request, lambda camera, body: editor.save(camera, body, account))
 
-        try:
-            check_origin(request)
-            if request.headers.get("content-type", "").partition(";")[0] != "application/json":
-                return PlainTextResponse("expected Content-Type: application/json\n", 415)
-            body = await read_body(request, _MAX_BODY_BYTES)
-            camera = request.path_params["camera"]
-            return json_response(await run_in_threadpool(editor.save, camera, body, account))
-        except PortalError as error:
-            return _refusal(error, error.status)
-        except UsageError as error:
-            return _refusal(error, 400)
-        except EdgeError as error:
-            return _refusal(error, 409)
+    async def paths(request: Request) -> Response:
+        """Returns how many of the camera's latest objects the ``line`` or the ``zone`` in the JSON
+        body would count, and ``with_paths`` their paths. A camera without stored tracks has those
+        since the first request, which may be ``{}``; repeat it within two minutes. Another node's
+        own camera is named ``NAME@NODE``.
+        """
+        return await _answer(request, editor.paths)
 
     return [
         Route("/cameras/{camera}/watch", settings),
         Route("/cameras/{camera}/watch", save, methods=["PUT"]),
+        Route("/cameras/{camera}/paths", paths, methods=["POST"]),
     ]
+
+
+async def _answer(request: Request, operation: Callable[[str, bytes], object]) -> Response:
+    """Runs *operation* on the camera and the JSON body of *request*."""
+    try:
+        check_origin(request)
+        if request.headers.get("content-type", "").partition(";")[0] != "application/json":
+            return PlainTextResponse("expected Content-Type: application/json\n", 415)
+        body = await read_body(request, _MAX_BODY_BYTES)
+        camera = request.path_params["camera"]
+        return json_response(await run_in_threadpool(operation, camera, body))
+    except PortalError as error:
+        return _refusal(error, error.status)
+    except UsageError as error:
+        return _refusal(error, 400)
+    except EdgeError as error:
+        return _refusal(error, 409)
 
 
 def account_of(request: Request) -> str:

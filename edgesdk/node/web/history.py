@@ -25,6 +25,7 @@ from edgesdk.node.web.history_requests import (
     time_ms,
 )
 from edgesdk.node.web.routing import json_response
+from edgesdk.node.web.tallies import tally_routes
 from edgesdk.support.node_requests import is_too_old
 from edgesdk.support.web.views import HistoryView
 
@@ -78,7 +79,7 @@ def history_routes(history: HistoryView) -> list[Route]:
     async def trace(request: Request) -> Response:
         """Returns what each operator did with an object, as ``edgesdk why`` does. The JSON body has
         ``camera``, ``at`` (milliseconds since the Unix epoch) and ``place`` (x and y as fractions
-        of the frame). ``node=`` names a peer.
+        of the frame). Lines and zones add whether it was ``counted``. ``node=`` names a peer.
         """
         body = msgspec.json.decode(await posted(request), type=dict[str, Any])
         return json_response(await ask_node(history, request, "why", **body))
@@ -112,6 +113,7 @@ def history_routes(history: HistoryView) -> list[Route]:
         *count_routes(history),
         *clip_routes(history),
         *_mark_routes(history),
+        *tally_routes(history),
         Route("/past/timeline", timeline),
         Route("/past/{camera}/{at:int}.jpg", image),
         Route("/past/{camera}/{at:int}.json", frame_outputs),

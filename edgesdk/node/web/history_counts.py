@@ -11,6 +11,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from edgesdk.errors import EdgeError, UsageError
 from edgesdk.node.web.editing import account_of
 from edgesdk.node.web.history_requests import (
     ask_node,
@@ -18,8 +19,10 @@ from edgesdk.node.web.history_requests import (
     posted,
     reporting,
     require_editor,
+    time_ms,
 )
 from edgesdk.node.web.routing import json_response
+from edgesdk.support.node_requests import is_too_old
 from edgesdk.support.web.views import HistoryView
 
 log = logging.getLogger(__name__)
@@ -50,6 +53,26 @@ def count_routes(history: HistoryView) -> list[Route]:
         return csv_download("counts.csv", chunks)
 
     @reporting
+    async def heat(request: Request) -> Response:
+        """Returns where a camera's objects spent their time, or null if it has no stored results.
+        ``from=`` and ``to=`` are required, in milliseconds since the Unix epoch, and are widened to
+        quarters of an hour. ``class=`` selects one class. ``node=`` names a peer, which answers
+        only if the camera's frames may leave it.
+        """
+        start, end = time_ms(request, "from"), time_ms(request, "to")
+        if start is None or end is None or start >= end:
+            raise UsageError("expected from= and to= in milliseconds")
+        body = {"at": start, "until": end, "label": request.query_params.get("class", "")}
+        try:
+            return json_response(
+                await ask_node(history, request, "heat", **body, **request.path_params)
+            )
+        except EdgeError as error:
+            if is_too_old(error):
+                raise UsageError("the camera's node is too old for heat maps; upgrade it") from None
+            raise
+
+    @reporting
     async def places(request: Request) -> Response:
         """Returns the estimated occupancy now of each place of this node, or of ``node=``."""
         return json_response(await ask_node(history, request, "places"))
@@ -69,6 +92,7 @@ def count_routes(history: HistoryView) -> list[Route]:
     return [
         Route("/past/counts", counts),
         Route("/past/counts.csv", counts_csv),
+        Route("/past/{camera}/heat", heat),
         Route("/past/places", places),
         Route("/past/places", correct, methods=["POST"]),
     ]

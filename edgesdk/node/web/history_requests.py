@@ -63,15 +63,15 @@ def time_ms(request: Request, name: str) -> int | None:
     return min(int(text), _LATEST_MS)
 
 
-async def posted(request: Request) -> bytes:
-    """Returns the JSON body. Raises HTTPException for another type, or for more than 16 KB."""
+async def posted(request: Request, max_bytes: int = _BODY_BYTES) -> bytes:
+    """Returns the JSON body. Raises HTTPException for another type, or for a longer one."""
     if request.headers.get("content-type") != "application/json":
         raise HTTPException(415, "expected Content-Type: application/json\n")
     body = b""
     async for part in request.stream():
         body += part
-        if len(body) > _BODY_BYTES:
-            raise HTTPException(413, "the request body is larger than 16 KB\n")
+        if len(body) > max_bytes:
+            raise HTTPException(413, f"the request body is larger than {max_bytes >> 10} KB\n")
     return body
 
 

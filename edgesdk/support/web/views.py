@@ -96,6 +96,10 @@ class WatchEditing(Protocol):
     def settings(self, camera: str) -> Any:
         """Returns the editable parameters, their revision, and why they cannot be saved."""
 
+    def paths(self, camera: str, request: bytes) -> Any:
+        """Returns the camera's latest paths, and what the shape in the JSON *request* would count
+        of them. Raises UsageError if it is invalid."""
+
     def save(self, camera: str, request: bytes, account: str) -> Any:
         """Applies the JSON *request* of *account*, and returns the new settings.
 

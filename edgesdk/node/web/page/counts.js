@@ -6,6 +6,7 @@
 import { svg } from "/chart.js";
 import { element, showNavigation } from "/common.js";
 import { drawCounts, forgetChoices } from "/counts_chart.js";
+import { showHeat } from "/counts_heat.js";
 import { countText, drawPlace, figure, showPlaces } from "/counts_places.js";
 import { showTable } from "/counts_table.js";
 import { valuesText, valueTables } from "/counts_values.js";
@@ -338,6 +339,8 @@ function showReport(response) {
   showFilters(response);
   showPlaces(response.places);
   showCounters();
+  const [from, to] = [response.periods[0][0], response.periods[response.periods.length - 1][1]].map(Date.parse);
+  showHeat({ from, to, camera: query.get("camera") ?? "", text: [...new Set([response.from, response.to])].join(" to ") });
   const pending = response.complete ? [] : ["Stored results are being read. The charts fill in gradually."];
   showNotes([...pending, ...absentNotes(response.absent), ...response.notes]);
   byId("counters").removeAttribute("aria-busy");

@@ -20,8 +20,9 @@ function focusable(shape, name) {
   return shape;
 }
 
-function findingRow({ operator, where, kept, why }) {
-  const [word, tone] = OUTCOMES.get(kept);
+function findingRow({ operator, where, kept, why, counted }) {
+  let [word, tone] = OUTCOMES.get(kept);
+  if (counted !== undefined) [word, tone] = counted ? ["counted", "good"] : ["not counted", kept ? "" : "bad"];
   const text = element("span");
   text.append(element("b", "", operator), element("span", "quiet", ` ${where.split("/").at(-1)} `), why);
   const row = element("li");
@@ -198,7 +199,7 @@ export class Inspector {
       if (question !== this.#question) return;
       list.replaceChildren(...findings.map(findingRow));
       if (!findings.length) list.append(element("li", "quiet", "No detector output is stored for this frame. edgesdk why computes it."));
-      if (findings.at(-1)?.kept) list.append(element("li", "quiet", "Nothing was lost: the object is in the application's results."));
+      if (findings.at(-1)?.kept && !("counted" in findings.at(-1))) list.append(element("li", "quiet", "Nothing was lost: the object is in the application's results."));
     } catch (error) {
       this.#report(error.message);
     }

@@ -3,6 +3,7 @@
 import { element, showAlerts } from "/common.js";
 import { GroundGrid } from "/ground_grid.js";
 import { closeCamera, openCamera } from "/live_images.js";
+import { PathPreview } from "/path_preview.js";
 import { code, freeName, tomlEntries, watchTable } from "/shape.js";
 import { ShapeBoard } from "/shape_board.js";
 import { askBeforeLeaving } from "/shared/user_work.js";
@@ -30,6 +31,7 @@ const boardElement = /** @type {SVGSVGElement} */ (viewer.querySelector("svg"));
 const tools = [...viewer.querySelectorAll("[data-key]")];
 const board = new ShapeBoard(boardElement, onEdit);
 const grid = new GroundGrid(show);
+const paths = new PathPreview(viewer);
 
 /** By camera. One with changes outlives the dialog. @type {Map<string, WatchSession>} */
 const sessions = new Map();
@@ -66,6 +68,7 @@ export function open(name, status) {
   history.replaceState(null, "", `#camera=${encodeURIComponent(name)}`);
   viewer.showModal();
   if (isEditable) session.open();
+  paths.open(isEditable ? name : "");
   show();
 }
 
@@ -115,6 +118,7 @@ function show() {
   showImage(isEditing);
   board.labelsCounters = isEditing;
   board.render();
+  paths.follow(board.shapes, board.selected, button("paths").getAttribute("aria-pressed") === "true");
   showShapeList();
   showSelection(board.selected);
   showSaving();
@@ -261,10 +265,9 @@ on(button("turn"), "click", () => board.selected?.points.reverse());
 on(button("undo"), "click", () => board.selected?.points.pop());
 on(button("delete"), "click", () => board.remove());
 on(button("done"), "click", () => board.select(null));
-on(button("regions"), "click", () => {
-  const wasPressed = button("regions").getAttribute("aria-pressed") === "true";
-  button("regions").setAttribute("aria-pressed", String(!wasPressed));
-});
+for (const toggle of [button("regions"), button("paths")]) {
+  on(toggle, "click", () => toggle.setAttribute("aria-pressed", String(toggle.getAttribute("aria-pressed") !== "true")));
+}
 button("save").addEventListener("click", save);
 on(button("discard"), "click", () => session.discard());
 button("close").addEventListener("click", () => viewer.close());
@@ -291,6 +294,7 @@ viewer.addEventListener("pointerdown", (event) => {
 viewer.addEventListener("close", () => {
   board.select(null);
   session.isOpen = false;
+  paths.open("");
   showUnsaved();
   imageStyle = "";
   closeCamera(image);

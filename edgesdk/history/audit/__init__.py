@@ -1,0 +1,1 @@
+"""Compares the counts of lines with crossings that the owner has tallied."""

@@ -1,0 +1,76 @@
+"""Measures for how long tracked objects were at each place of the frame. Pure.
+
+The frame is a grid of cells. In the histograms, a series is a class, a row a slot of the day, a bin
+a cell, and the counts are hundredths of a second.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+import numpy as np
+
+from edgesdk.history.counts.histograms import (
+    Histograms,
+    added,
+    split_keys,
+    summed_cells,
+    weighted_histogram,
+)
+from edgesdk.history.counts.logs import (
+    MAX_NAME_LENGTH,
+    SECOND_US,
+    SLOT_US,
+    SLOTS_PER_DAY,
+    is_continued_between,
+)
+from edgesdk.history.events.summary import Column, ResultColumns, Sightings
+
+COLUMNS = 64
+ROWS = 36
+_TICKS_PER_S = 100
+
+
+def heat_of(results: ResultColumns) -> Histograms | None:
+    """Returns the heat of *results*, in which a frame lasts until the next; None without tracks."""
+    frames = np.arange(len(results.utc_us))
+    lengths_us = np.append(np.diff(results.utc_us) * is_continued_between(results, frames), 0)
+
+    # Several outputs may show the same objects, so each class is taken from the fullest.
+    fullest: dict[str, tuple[Sightings, Column]] = {}
+    for sightings in results.tracks.values():
+        for code, label in enumerate(sightings.labels):
+            rows = np.flatnonzero(sightings.label == code)
+            if label not in fullest or len(rows) > len(fullest[label][1]):
+                fullest[label] = sightings, rows
+
+    parts = []
+    for label, (sightings, rows) in fullest.items():
+        frame = sightings.frame[rows]
+        left, _, right, bottom = np.nan_to_num(sightings.box[rows]).T
+        column = _cell((left + right) / 2, results.width[frame], COLUMNS)
+        cells = _cell(bottom, results.height[frame], ROWS) * COLUMNS + column
+        slots = results.utc_us[frame] // SLOT_US % SLOTS_PER_DAY
+        ticks = lengths_us[frame] * _TICKS_PER_S / SECOND_US
+        parts.append(weighted_histogram((label[:MAX_NAME_LENGTH], None), slots, cells, ticks))
+    return joined_heat(parts)
+
+
+def _cell(pixels: Column, frame_side: Column, cell_count: int) -> Column:
+    places = pixels * cell_count / np.maximum(frame_side, 1)
+    return np.asarray(places.clip(0, cell_count - 1), np.int64)
+
+
+def joined_heat(parts: Iterable[Histograms | None]) -> Histograms | None:
+    return added((part, None) for part in parts if part is not None)
+
+
+def grids_of(heat: Histograms) -> Iterator[tuple[int, str, Column]]:
+    """Yields each slot and class of *heat*, with its seconds as ``[ROWS * COLUMNS]``."""
+    cells = summed_cells([(heat, None)])
+    series, slots, bins = split_keys(cells.keys)
+    firsts = np.flatnonzero(np.diff(cells.keys - bins, prepend=-1)).tolist()
+    for first, end in zip(firsts, [*firsts[1:], len(bins)], strict=False):
+        ticks = np.bincount(bins[first:end], cells.counts[first:end], ROWS * COLUMNS)
+        label, _ = cells.series[series[first]]
+        yield int(slots[first]), label, ticks[: ROWS * COLUMNS] / _TICKS_PER_S
