@@ -32,6 +32,7 @@ nav:
       - start/watch-cameras.md
       - start/camera-placement.md
       - start/counts.md
+      - start/audit.md
       - start/traffic-study.md
       - start/queue.md
       - start/occupancy.md

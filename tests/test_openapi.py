@@ -24,6 +24,7 @@ from edgesdk.support.listen import free_port
 from edgesdk.support.snapshot import OwnerPeriod
 from tests.conftest import Cards
 from tests.fleet.portal.conftest import RunningPortal, demo_portal  # noqa: F401
+from tests.history.audit.gate import GATE_TALLY, START_MS, recorded_gate
 from tests.history.conftest import film, private_state  # noqa: F401
 from tests.history.counts.test_values import store_road
 from tests.history.test_web_view import page  # noqa: F401
@@ -161,6 +162,7 @@ def test_node_responses(page: Any, pool_node: tuple[str, str], tmp_path: Path) -
         request_history(contract.client(page[0].base_url), page[1])
         request_from_peers(contract, tmp_path)
         request_edit(contract, tmp_path)
+        request_audit(contract, tmp_path / "audit")
         request_search(contract, tmp_path / "search")
         contract.assert_covered()
 
@@ -269,6 +271,20 @@ def request_search(contract: Contract, folder: Path) -> None:
     with Site(folder, install_in(folder / "model")) as site:
         index_a_red_car(site, "a")
         contract.client(site.running["a"].url).get("/past/search?q=red").raise_for_status()
+
+
+def request_audit(contract: Contract, folder: Path) -> None:
+    with recorded_gate(folder) as url:
+        client = contract.client(url)
+        query = {"line": [[0.7, 0], [0.7, 1]], "with_paths": True}
+        client.post("/cameras/yard/paths", json=query).raise_for_status()
+        client.get("/past/yard/heat", params={"from": START_MS, "to": START_MS + 1})
+        client.post("/past/why", json={"camera": "yard", "at": START_MS + 2000})
+        client.put("/tallies/a", json=GATE_TALLY).raise_for_status()
+        client.post("/tallies/a/comparison", json={}).raise_for_status()
+        for path in ("/tallies", "/tallies/a.csv"):
+            client.get(path).raise_for_status()
+        client.delete("/tallies/a").raise_for_status()
 
 
 def request_edit(contract: Contract, folder: Path) -> None:

@@ -8,7 +8,10 @@ from typing import Annotated, Any, Literal, TypedDict
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from edgesdk.config.watch_settings import WatchSave, WatchSettings
+from edgesdk.history.audit.comparison import AuditReport
+from edgesdk.history.audit.tally import CrossingTally
 from edgesdk.history.counts.report import CountReport
+from edgesdk.history.events.heat_maps import HeatMap
 from edgesdk.history.events.index import EventRow
 from edgesdk.history.events.marks import EventMark, MarkedTrack
 from edgesdk.history.mark_operations import CameraLearning, LearningAction
@@ -18,6 +21,7 @@ from edgesdk.history.store.frame_annotations import Verdict
 from edgesdk.history.video.overlay import Overlay
 from edgesdk.node.cluster_view import ClusterActivity
 from edgesdk.node.diagnostics.camera_process import CameraDiagnosis
+from edgesdk.node.paths.messages import PathPreview, PathQuery
 from edgesdk.node.peer_cameras import PeerCameraList
 from edgesdk.site.search.messages import SearchAnswer
 from edgesdk.support.problems import NodeProblem
@@ -205,12 +209,19 @@ class TraceRequest(Struct):
 
 
 class Finding(Struct):
-    """`kept` is true if the operator output the object, and null if that is uncertain."""
+    """`kept` is true if the operator output the object, and null if that is uncertain. Only a line
+    or a zone has `counted`."""
 
     operator: str
     where: str
     kept: bool | None
     why: str
+    counted: bool | UnsetType = UNSET
+
+
+class Tallies(Struct):
+    tallies: dict[str, CrossingTally]
+    notes: list[str]
 
 
 class QueryRows(QueryResult, frozen=True, kw_only=True):
@@ -226,6 +237,8 @@ class Empty(Struct, forbid_unknown_fields=True):
 ERRORS = {"default": "text/plain"}
 REQUESTS: dict[str, Any] = {
     "PUT /cameras/{camera}/watch": WatchSave,
+    "POST /cameras/{camera}/paths": PathQuery,
+    "PUT /tallies/{tally}": CrossingTally,
     "POST /past/clips": ClipRequest,
     "POST /past/why": TraceRequest,
     "POST /past/verdicts": NewAnnotation,
@@ -236,6 +249,7 @@ REQUESTS: dict[str, Any] = {
     "POST /past/query.csv": str,
     # The body is ignored, but generated clients send the required content type only with one.
     "POST /cluster/{node}/{camera}/diagnosis": Empty,
+    "POST /tallies/{tally}/comparison": Empty,
 }
 RESPONSES: dict[str, dict[int, Any]] = {
     "GET /metrics": {200: "text/plain"},
@@ -244,6 +258,13 @@ RESPONSES: dict[str, dict[int, Any]] = {
     "GET /cameras": {200: NodeStatus},
     "GET /cameras/{camera}/watch": {200: WatchSettings},
     "PUT /cameras/{camera}/watch": {200: WatchSettings},
+    "POST /cameras/{camera}/paths": {200: PathPreview},
+    "GET /past/{camera}/heat": {200: HeatMap | None},
+    "GET /tallies": {200: Tallies},
+    "GET /tallies/{tally}.csv": {200: "text/csv"},
+    "PUT /tallies/{tally}": {200: CrossingTally},
+    "DELETE /tallies/{tally}": {200: NoneType},
+    "POST /tallies/{tally}/comparison": {200: AuditReport},
     "GET /past/counts": {200: CountReport},
     "GET /past/counts.csv": {200: "text/csv"},
     "GET /past/places": {200: list[PlaceStatus]},

@@ -21,7 +21,7 @@ from edgesdk.errors import UsageError
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.history.audit.audits import audit, audited_spans
 from edgesdk.history.audit.comparison import AuditReport, AuditShare, LineName, compare
-from edgesdk.history.audit.tally import Tally
+from edgesdk.history.audit.tally import CrossingTally
 from edgesdk.history.audit.tally_file import read_tally
 from edgesdk.history.counts.logs import SECOND_US, SLOT_US, CounterLog, spans_without
 from edgesdk.history.counts.periods import with_offset
@@ -96,7 +96,7 @@ def _moment_ms(text: str | None) -> int | None:
     return None if text is None else parse_moment(text, time.time_ns()) // MILLISECOND
 
 
-def _of_line(tally: Tally, name: str) -> Tally:
+def _of_line(tally: CrossingTally, name: str) -> CrossingTally:
     """Returns the part of *tally* for the line *name*. A tally of one line judges any line."""
     if not name:
         return tally
@@ -107,7 +107,7 @@ def _of_line(tally: Tally, name: str) -> Tally:
     return replace(tally, lines=[name], crossings=crossings)
 
 
-def _in_period(tally: Tally, options: AuditOptions) -> Tally:
+def _in_period(tally: CrossingTally, options: AuditOptions) -> CrossingTally:
     """Applies ``--from`` and ``--to``. A time states when the watching began or ended, if the file
     does not. Otherwise that is the tally's first or last crossing."""
     start_ms = _moment_ms(options.first) or 0
@@ -125,7 +125,7 @@ def _in_period(tally: Tally, options: AuditOptions) -> Tally:
     return replace(tally, crossings=crossings, watched=watched)
 
 
-def _stored_report(page: HistoryPage, tally: Tally) -> CountReport:
+def _stored_report(page: HistoryPage, tally: CrossingTally) -> CountReport:
     """Returns the usual report of the quarter hours around *tally*."""
     spans = audited_spans(tally)
     start_s = spans[0][0] // 1000 // _SLOT_S * _SLOT_S
@@ -141,7 +141,9 @@ def _stored_report(page: HistoryPage, tally: Tally) -> CountReport:
     return report
 
 
-def _camera_of(named: str, tally: Tally, stored: CountReport, cameras: Iterable[str]) -> str:
+def _camera_of(
+    named: str, tally: CrossingTally, stored: CountReport, cameras: Iterable[str]
+) -> str:
     """Returns the one of this node's *cameras* that is *named*, or else that has the lines."""
     cameras = sorted(cameras)
     titles = {counter.title.casefold(): counter.camera for counter in stored.counters}
@@ -166,7 +168,7 @@ def _recomputed(
     settings: Config,
     history: Path | None,
     stored: CountReport,
-    tally: Tally,
+    tally: CrossingTally,
     camera: str,
     model: str,
 ) -> AuditReport:

@@ -16,10 +16,8 @@ from edgesdk.errors import HistoryError, UsageError
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.history.events.summary import Box
 from edgesdk.history.operation_body import MissQuery
-from edgesdk.history.replay.counter_findings import counter_findings, miss_reason
 from edgesdk.history.replay.diagnosis import Finding, explain
 from edgesdk.history.replay.evaluation import EvaluatedFrame, evaluate, evaluate_all
-from edgesdk.history.replay.trails import StoredTrail
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.frame_annotations import VERDICTS_FILE, read_verdicts
 from edgesdk.history.video.frames import jpeg_of, pixels_of, written_frame_ns
@@ -127,6 +125,8 @@ class FrameDetails:
 
         Raises UsageError and HistoryError.
         """
+        from edgesdk.history.replay.counter_findings import counter_findings  # loads the recount
+
         plan = self._plan()
         rows = self._nearby_frames(camera, utc_ns)
         if plan is None or camera not in plan.cameras or not len(rows):
@@ -141,6 +141,9 @@ class FrameDetails:
 
     def miss_reason(self, miss: MissQuery) -> str:
         """Returns why a line has not counted a true crossing. Raises HistoryError."""
+        from edgesdk.history.replay.counter_findings import miss_reason
+        from edgesdk.history.replay.trails import StoredTrail
+
         plan = self._plan()
         index = (
             None if plan is None else plan.outputs.get((miss.app, miss.camera), {}).get(miss.line)

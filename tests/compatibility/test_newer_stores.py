@@ -13,6 +13,7 @@ from edgesdk.config import Config, HistoryConfig, NodeConfig
 from edgesdk.errors import EdgeError, SinkError
 from edgesdk.fleet.control.budget import Account
 from edgesdk.graph.ladders import Ladder, MeasuredRung
+from edgesdk.history.audit.tally import CrossingTally, TallyStore
 from edgesdk.history.node_history import open_history
 from edgesdk.history.store.backlog import restore_backlog
 from edgesdk.history.store.location import state_file
@@ -172,6 +173,16 @@ def test_the_mount_of_a_history(tmp_path: Path) -> None:
 def test_results_that_wait_for_a_history(tmp_path: Path) -> None:
     (tmp_path / "backlog.json").write_text('{"schema": 2}')
     refused(tmp_path, lambda: restore_backlog(tmp_path / "backlog.json", Outbox(OutboxLimits())))
+
+
+def test_tallies(tmp_path: Path) -> None:
+    (tmp_path / "a.json").write_text('{"schema": 2}')
+    store = TallyStore(tmp_path)
+    refused(
+        tmp_path,
+        lambda: store.read("a"),
+        lambda: store.save("a", CrossingTally(camera="c", lines=[])),
+    )
 
 
 def test_spending(tmp_path: Path) -> None:

@@ -34,7 +34,7 @@ ALSO_RESTRICTED = """
 """
 BOTH = """
     activity camera.diagnosis camera.handover camera.heads camera.own_watch camera.watch
-    camera.takes_ground
+    camera.paths camera.takes_ground
     cameras.entry cameras.images cameras.index cameras.list cameras.live cameras.owners
     clients.frames deploy.program deploy.records history.copies
     history.counts history.erase history.holders history.non_recipients
@@ -49,8 +49,8 @@ CALLERS = {
     **dict.fromkeys(ALSO_RESTRICTED.split(), ("administrator", "node", "itself", "restricted")),
 }
 ALSO_SENT_TO_RESTRICTED = """
-    activity camera.diagnosis camera.own_watch cameras.images cameras.list cameras.live
-    clients.frames history.segment history.tracks history.view not_ready
+    activity camera.diagnosis camera.own_watch camera.paths cameras.images cameras.list
+    cameras.live clients.frames history.segment history.tracks history.view not_ready
     places.status pool search.rank
 """
 # Whether each kind of message passes to and from a restricted node. Only nodes exchange any.
@@ -82,7 +82,7 @@ REFUSALS = {
     "malformed request for a model: Expected": "models.wanted",
     "malformed list of models: Expected": "box",
     "malformed lease request: Expected": "lease",
-    "invalid request: Expected": "camera.watch camera.own_watch",
+    "invalid request: Expected": "camera.watch camera.own_watch camera.paths",
     "malformed deployment message: Expected": (
         "cameras.list cameras.select deploy.program deploy.publish deploy.records deploy.try"
     ),

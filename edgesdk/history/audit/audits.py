@@ -7,7 +7,7 @@ from typing import Any
 
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.history.audit.comparison import AuditReport, LineName, compare
-from edgesdk.history.audit.tally import Tally, TallyStore
+from edgesdk.history.audit.tally import CrossingTally, TallyStore
 from edgesdk.history.audit.tally_file import tally_csv
 from edgesdk.history.counts.copies import by_counter
 from edgesdk.history.counts.logs import HOUR_US, CounterLog, TimeSpan, united_spans
@@ -23,7 +23,7 @@ Call = Callable[[str, Mapping[str, Any], str], Any]
 """Runs a request of :mod:`~edgesdk.history.view_requests`, given its name, body and node."""
 
 
-def audited_spans(tally: Tally) -> list[TimeSpan]:
+def audited_spans(tally: CrossingTally) -> list[TimeSpan]:
     """Returns the periods whose counts *tally* needs, in UTC milliseconds. Raises UsageError."""
     moments = [(crossing.at_ms, crossing.at_ms) for crossing in tally.crossings]
     spans = united_spans(
@@ -36,7 +36,7 @@ def audited_spans(tally: Tally) -> list[TimeSpan]:
     return spans
 
 
-def audit(tally: Tally, call: Call) -> AuditReport:
+def audit(tally: CrossingTally, call: Call) -> AuditReport:
     """Compares *tally* with the stored counts. Raises EdgeError."""
 
     def explain(line: LineName, direction: str, at_ms: int, counted: list[int]) -> str:
@@ -51,7 +51,7 @@ def audit(tally: Tally, call: Call) -> AuditReport:
     return compare(tally, _stored_logs(tally, call), explain)
 
 
-def _stored_logs(tally: Tally, call: Call) -> dict[LineName, CounterLog]:
+def _stored_logs(tally: CrossingTally, call: Call) -> dict[LineName, CounterLog]:
     starts = {}  # a time in each hour, by which a shared camera's node is chosen
     for start_ms, end_ms in audited_spans(tally):
         for hour in range(start_ms // _HOUR_MS, end_ms // _HOUR_MS + 1):
@@ -77,7 +77,7 @@ def answer_tallies(store: TallyStore, body: Mapping[str, Any], call: Call) -> ob
     if action == "list":
         return _readable_tallies(store)
     if action == "save":
-        return store.save(body["id"], converted(body["tally"], Tally))
+        return store.save(body["id"], converted(body["tally"], CrossingTally))
     if action == "delete":
         store.delete(body["id"])
         return None

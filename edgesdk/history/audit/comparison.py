@@ -10,7 +10,7 @@ import msgspec
 
 from edgesdk.errors import UsageError
 from edgesdk.history.audit.matching import CONFIRMING_FRAMES, SLACK_S, matched_pairs
-from edgesdk.history.audit.tally import Tally, TrueCrossing
+from edgesdk.history.audit.tally import CrossingTally, TrueCrossing
 from edgesdk.history.counts.logs import (
     DIRECTIONS,
     CounterLog,
@@ -83,7 +83,10 @@ class AuditReport(msgspec.Struct, kw_only=True):
 
 
 def compare(
-    tally: Tally, logs: Mapping[LineName, CounterLog], explain: Explain, fps: float = WATCH_FPS
+    tally: CrossingTally,
+    logs: Mapping[LineName, CounterLog],
+    explain: Explain,
+    fps: float = WATCH_FPS,
 ) -> AuditReport:
     """Compares *tally* with the *logs* of its camera's lines, which analyse *fps* frames per
     second. Raises UsageError for a line that is unknown or ambiguous."""

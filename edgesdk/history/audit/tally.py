@@ -34,7 +34,7 @@ class TrueCrossing(NamedTuple):
     label: _Name = ""
 
 
-class Tally(msgspec.Struct, frozen=True, kw_only=True):
+class CrossingTally(msgspec.Struct, frozen=True, kw_only=True):
     """Holds the true *crossings* of the *lines* of *camera* in the periods that were *watched*.
 
     *node* names the peer that has the camera, or is empty. *revision* counts the saves, so that
@@ -61,13 +61,13 @@ class TallyStore:
     def ids(self) -> list[str]:
         return sorted(file.stem for file in self._folder.glob("*.json") if _ID.fullmatch(file.stem))
 
-    def read(self, tally_id: str) -> Tally:
+    def read(self, tally_id: str) -> CrossingTally:
         tally = self._stored(tally_id)
         if tally is None:
             raise UsageError(f"there is no tally {tally_id!r}; it may have been deleted")
         return tally
 
-    def save(self, tally_id: str, tally: Tally) -> Tally:
+    def save(self, tally_id: str, tally: CrossingTally) -> CrossingTally:
         """Stores *tally*, which has the revision that was read. Returns it with the next one."""
         saved = msgspec.structs.replace(tally, revision=tally.revision + 1)
         with _saving:
@@ -85,10 +85,10 @@ class TallyStore:
     def delete(self, tally_id: str) -> None:
         self._file(tally_id).unlink(missing_ok=True)
 
-    def _stored(self, tally_id: str) -> Tally | None:
+    def _stored(self, tally_id: str) -> CrossingTally | None:
         file = self._file(tally_id)
         try:
-            return read_document(file, Tally, _FORMAT, EdgeError)
+            return read_document(file, CrossingTally, _FORMAT, EdgeError)
         except DamagedDocument as error:
             raise EdgeError(f"{file} is damaged: {error}; restore or delete it") from None
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Literal
 
 from edgesdk.errors import UsageError
-from edgesdk.history.audit.tally import MAX_CROSSINGS, Tally, TrueCrossing
+from edgesdk.history.audit.tally import MAX_CROSSINGS, CrossingTally, TrueCrossing
 from edgesdk.history.counts.logs import united_spans
 from edgesdk.support.durations import is_time_of_day, parse_time
 from edgesdk.support.time_units import MILLISECOND
@@ -30,7 +30,7 @@ _SECONDS = re.compile(r"\d[:.]\d\d[:.]\d\d(?!\d)")
 _Row = tuple[int, dict[str, str]]  # its number, and its cells by column
 
 
-def tally_csv(tally: Tally) -> Iterator[bytes]:
+def tally_csv(tally: CrossingTally) -> Iterator[bytes]:
     """Yields *tally* as CSV for spreadsheets, in this machine's time zone."""
     # The last number keeps a crossing between the start and the end of its own time.
     rows: list[tuple[int, str, str, str, int]] = [(*crossing, 1) for crossing in tally.crossings]
@@ -46,7 +46,7 @@ def tally_csv(tally: Tally) -> Iterator[bytes]:
     return csv_chunks(_COLUMNS, (cells(*row) for row in rows))
 
 
-def read_tally(file: Path, day: str = "") -> Tally:
+def read_tally(file: Path, day: str = "") -> CrossingTally:
     """Reads a CSV or xlsx *file*. Times without a date are of *day*. The tally's camera is empty
     unless the file names it, and so are its watched periods. Raises UsageError."""
     crossings = []
@@ -87,7 +87,9 @@ def read_tally(file: Path, day: str = "") -> Tally:
     if len(starts) != len(ends) or any(map(int.__gt__, starts, ends)):
         raise UsageError(f"{file}: each row with the direction start needs a later one with end")
     watched = united_spans(zip(starts, ends, strict=True))
-    return Tally(camera="".join(cameras), lines=list(lines), watched=watched, crossings=crossings)
+    return CrossingTally(
+        camera="".join(cameras), lines=list(lines), watched=watched, crossings=crossings
+    )
 
 
 def _time_ms(text: str, day: str) -> int:

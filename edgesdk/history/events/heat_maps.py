@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from itertools import groupby
 from typing import Annotated
 
 import msgspec
@@ -14,6 +15,7 @@ import numpy as np
 from edgesdk.history.counts.histograms import Histograms
 from edgesdk.history.counts.logs import HOUR_US, SLOT_US, SLOTS_PER_DAY, TimeSpan
 from edgesdk.history.events.cache import (
+    CachedEvents,
     ResultFiles,
     read_cache,
     result_files,
@@ -58,19 +60,21 @@ def read_heat_map(
     for hour_ns, folder in archive.hour_paths(camera):
         if start_us - HOUR_US < hour_ns // MICROSECOND < end_us:
             hours[folder] = hour_ns // MICROSECOND
-    all_files = [files for folder in sorted(hours, reverse=True) for files in result_files(folder)]
+    by_hour = map(result_files, sorted(hours, reverse=True))
 
     heat_map = HeatMap(seconds=[])
     sums: dict[str, Column] = defaultdict(lambda: np.zeros(ROWS * COLUMNS))
-    taken: set[tuple[str, int, str]] = set()  # an hour's folder, a slot and a class
-    for files, heat in _heat_of_each(all_files, heat_map, may_write=may_write):
-        day_slot = hours[files.folder] // SLOT_US // SLOTS_PER_DAY * SLOTS_PER_DAY
-        for slot, name, seconds in grids_of(heat):
-            is_inside = start_us - SLOT_US < (day_slot + slot) * SLOT_US < end_us
-            # Applications on one camera see the same objects, so one of them stands for a class.
-            if is_inside and (files.folder, slot, name) not in taken:
-                taken.add((files.folder, slot, name))
-                sums[name] += seconds
+    heats = _heat_of_each(by_hour, heat_map, may_write=may_write)
+    for folder, of_hour in groupby(heats, key=lambda heat: heat[0].folder):
+        day_slot = hours[folder] // SLOT_US // SLOTS_PER_DAY * SLOTS_PER_DAY
+        longest: dict[tuple[int, str], Column] = {}
+        for _, heat in of_hour:
+            for slot, name, seconds in grids_of(heat):
+                if start_us - SLOT_US < (day_slot + slot) * SLOT_US < end_us:
+                    # Applications on one camera see the same objects, so their times do not add up.
+                    longest[slot, name] = np.maximum(seconds, longest.get((slot, name), 0))
+        for (_, name), seconds in longest.items():
+            sums[name] += seconds
 
     selected = [seconds for name, seconds in sums.items() if label in ("", name)]
     heat_map.seconds = sum(selected, np.zeros(ROWS * COLUMNS)).round(2).tolist()
@@ -81,18 +85,27 @@ def read_heat_map(
 
 
 def _heat_of_each(
-    all_files: Sequence[ResultFiles], heat_map: HeatMap, *, may_write: bool
+    by_hour: Iterable[list[ResultFiles]], heat_map: HeatMap, *, may_write: bool
 ) -> Iterator[tuple[ResultFiles, Histograms]]:
-    """Yields the heat of those results that have tracks. Notes in *heat_map* what is missing."""
+    """Yields the heat of those results that have tracks, with those of one hour together. Notes in
+    *heat_map* what is missing."""
+
+    def with_heat(
+        all_files: Iterable[ResultFiles], caches: Iterable[CachedEvents]
+    ) -> Iterator[tuple[ResultFiles, Histograms]]:
+        for files, cached in zip(all_files, caches, strict=False):
+            if cached.header.error and not heat_map.notes:
+                heat_map.notes.append(cached.header.error)
+            if cached.heat is not None:
+                yield files, cached.heat
+
     uncached = []
-    for files in all_files:
-        cached = read_cache(files, only_heat=True)
-        if cached is None or not cached.header.has_heat or cached.header.read < files.lines:
-            uncached.append(files)
-        elif cached.heat is not None:
-            yield files, cached.heat
-        if cached is not None and cached.header.error and not heat_map.notes:
-            heat_map.notes.append(cached.header.error)
+    for of_hour in by_hour:
+        caches = [read_cache(files, only_heat=True) for files in of_hour]
+        if all(map(_is_current, of_hour, caches)):
+            yield from with_heat(of_hour, filter(None, caches))
+        else:
+            uncached += of_hour
 
     started_s = time.monotonic()
     has_progress = False  # which the next request can build on
@@ -109,9 +122,12 @@ def _heat_of_each(
                 if may_write:
                     save_cache(files, cached)
                     has_progress = True
-            if cached.heat is not None:
-                yield files, cached.heat
+        yield from with_heat(uncached, summaries)
         del uncached[: len(summaries)]
+
+
+def _is_current(files: ResultFiles, cached: CachedEvents | None) -> bool:
+    return cached is not None and cached.header.has_heat and cached.header.read >= files.lines
 
 
 def summed_heat_maps(parts: Sequence[HeatMap]) -> HeatMap:

@@ -13,10 +13,10 @@ from starlette.routing import Route
 
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.node.web.editing import MAY_EDIT, NO_RIGHT, account_of
-from edgesdk.node.web.history_clips import clip_routes
-from edgesdk.node.web.history_counts import count_routes
-from edgesdk.node.web.history_events import event_routes
-from edgesdk.node.web.history_requests import (
+from edgesdk.node.web.past.clips import clip_routes
+from edgesdk.node.web.past.counts import count_routes
+from edgesdk.node.web.past.events import event_routes
+from edgesdk.node.web.past.requests import (
     ask_node,
     csv_download,
     posted,
@@ -24,8 +24,8 @@ from edgesdk.node.web.history_requests import (
     require_editor,
     time_ms,
 )
+from edgesdk.node.web.past.tallies import tally_routes
 from edgesdk.node.web.routing import json_response
-from edgesdk.node.web.tallies import tally_routes
 from edgesdk.support.node_requests import is_too_old
 from edgesdk.support.web.views import HistoryView
 

@@ -17,7 +17,7 @@ from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.spans import Span
 from edgesdk.history.video.export import export_clip
 from edgesdk.history.video.frames import pixels_of
-from edgesdk.node.web.history_clips import byte_range
+from edgesdk.node.web.past.clips import byte_range
 from tests.history.scenes import SIZE, box_at, record, store_tracks
 from tests.history.stored import HOUR, NOW, SECOND
 from tests.history.test_faults import properties

@@ -13,7 +13,7 @@ from starlette.routing import Route
 
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.node.web.editing import account_of
-from edgesdk.node.web.history_requests import (
+from edgesdk.node.web.past.requests import (
     ask_node,
     csv_download,
     posted,

@@ -13,7 +13,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from edgesdk.errors import EdgeError, UsageError
-from edgesdk.node.web.history_requests import ask_node, csv_download, reporting, time_ms
+from edgesdk.node.web.past.requests import ask_node, csv_download, reporting, time_ms
 from edgesdk.node.web.routing import json_response
 from edgesdk.support.speeds import SpeedUnit, in_unit
 from edgesdk.support.web.spreadsheet import csv_chunks

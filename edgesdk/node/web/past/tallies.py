@@ -10,7 +10,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from edgesdk.node.web.history_requests import csv_download, posted, reporting, require_editor
+from edgesdk.node.web.past.requests import csv_download, posted, reporting, require_editor
 from edgesdk.node.web.routing import json_response
 from edgesdk.support.web.views import HistoryView
 

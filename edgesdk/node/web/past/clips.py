@@ -14,7 +14,7 @@ from starlette.routing import Route
 from starlette.types import Send
 
 from edgesdk.errors import EdgeError, HistoryError
-from edgesdk.node.web.history_requests import ask_node, posted, reporting, time_ms
+from edgesdk.node.web.past.requests import ask_node, posted, reporting, time_ms
 from edgesdk.node.web.routing import json_response
 from edgesdk.support.web.views import HistoryView
 

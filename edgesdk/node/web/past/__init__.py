@@ -1,0 +1,1 @@
+"""The HTTP routes about stored data, which ``history.py`` combines."""

@@ -1,0 +1,87 @@
+"""Heat maps add up the seconds of stored tracks, through the event caches."""
+
+import msgspec
+import numpy as np
+import pytest
+
+from edgesdk.history.events import cache
+from edgesdk.history.events.heat import COLUMNS
+from edgesdk.history.events.heat_maps import read_heat_map
+from edgesdk.history.events.result_worker import refresh_hour
+from edgesdk.history.sql.packing import pack_hour
+from edgesdk.history.store.archive import Archive
+from tests.history.scenes import store_tracks
+from tests.history.stored import SECOND
+from tests.history.web_nodes import START, WebNodes, store_visit
+
+QUARTER_US = 900_000_000
+START_US = START // 1000
+
+
+def standing(start_s, seconds, label):
+    """Returns a frame for each 10 s, as behind a gate. The box then stays at one place."""
+    return [
+        (START + at_s * SECOND, {1: label}) for at_s in range(start_s, start_s + seconds + 1, 10)
+    ]
+
+
+def heat(root, quarters=(0, 2), label=""):
+    period = [START_US + quarter * QUARTER_US for quarter in quarters]
+    return read_heat_map(Archive(root), "door", period, label, may_write=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", ["lines", "chunks", "packed", "cached by release 0.10"])
+def test_each_second_counts_once_at_the_foot_of_its_box(tmp_path, monkeypatch, form):
+    for app in ("people", "again"):
+        store_tracks(
+            tmp_path / "door", standing(0, 60, "person") + standing(1000, 30, "car"), app=app
+        )
+    (hour,) = Archive(tmp_path).hours()
+    if form == "packed":
+        pack_hour(hour.folder)
+    for files in cache.result_files(str(hour.folder)) if form not in ("lines", "packed") else ():
+        monkeypatch.setattr(cache, "_CHUNK_BYTES", 1)
+        cached = cache.completed(files)
+        header = msgspec.structs.replace(cached.header, has_heat=form == "chunks")
+        cache.save_cache(files, cached._replace(header=header))
+        assert cache.read_cache(files).summary == cached.summary
+
+    for _ in ("new", "cached"):
+        whole = heat(tmp_path)
+        assert (sum(whole.seconds), whole.classes) == (90, ["car", "person"])
+        assert divmod(int(np.argmax(whole.seconds)), COLUMNS) == (24, 8)
+    assert sum(heat(tmp_path, (1, 2)).seconds) == sum(heat(tmp_path, label="car").seconds) == 30
+
+    store_tracks(tmp_path / "door", standing(1040, 0, "car"), app="again")
+    assert sum(heat(tmp_path).seconds) == 100
+
+
+def test_a_recent_cache_of_release_0_10_gets_its_heat_in_the_background(tmp_path):
+    store_tracks(tmp_path / "door", standing(0, 60, "person"))
+    (hour,) = Archive(tmp_path).hours()
+    (files,) = cache.result_files(str(hour.folder))
+    cached = cache.completed(files)
+    cache.save_cache(
+        files, cached._replace(header=msgspec.structs.replace(cached.header, has_heat=False))
+    )
+    refresh_hour(str(hour.folder))
+    assert cache.read_cache(files).heat == cached.heat
+
+
+@pytest.mark.slow
+def test_heat_and_paths_travel_only_as_far_as_frames(tmp_path):
+    for camera in ("door", "safe"):
+        store_visit(tmp_path / "north" / camera, 0, "person")
+    period = {"node": "north", "from": START_US // 1000, "to": START_US // 1000 + 1}
+    with WebNodes(tmp_path) as nodes:
+        nodes.start()
+        south = nodes.client("south")
+        assert sum(south.get("/past/door/heat", params=period).json()["seconds"]) == pytest.approx(
+            1.8
+        )
+        assert "stay on their node" in south.get("/past/safe/heat", params=period).text
+        refusal = south.post("/cameras/safe@north/paths", json={"with_paths": True}).json()[
+            "refusal"
+        ]
+        assert "keeps its paths on north" in refusal
