@@ -62,12 +62,13 @@ def audit_file(settings: Config, history: Path | None, file: Path, options: Audi
     """Prints how the counts compare with the tally in *file*. Raises EdgeError."""
     start_ms = _moment_ms(options.first)
     day = "" if start_ms is None else datetime.fromtimestamp(start_ms / 1000).date().isoformat()
-    tally = _in_period(_of_line(read_tally(file, day), options.name), options)
+    whole_tally = read_tally(file, day)
+    tally = _in_period(_of_line(whole_tally, options.name), options)
 
     archive = Archive(history_root(settings, history))
     folders = camera_folders(settings, archive)
     stored = _stored_report(HistoryPage(archive.root, lambda: None, config=settings), tally)
-    camera = _camera_of(options.camera or tally.camera, tally, stored, folders)
+    camera = _camera_of(options.camera or tally.camera, whole_tally, stored, folders)
     tally = replace(tally, camera=folders[camera])
 
     @cache
@@ -187,8 +188,13 @@ def _recomputed(
     logs = {line: recount.logs.get(line, CounterLog("line", [], [], [])) for line in lines}
     operators = (operator for plan in recount.plans.values() for operator in plan.operators)
     rates = [operator.params["fps"] for operator in operators if operator.kind == "sample"]
-    report = compare(tally, logs, explain, min([WATCH_FPS, *rates]))
+    report = compare(tally, logs, explain, min([WATCH_FPS, *rates]), may_have_moved=True)
     report.notes += recount.notes
+    if report.not_analysed:
+        report.notes.append(
+            "a recount covers only the video that this node has: the camera needs keep, and a "
+            "shared camera's other times are on its other nodes"
+        )
     return report
 
 

@@ -49,9 +49,9 @@ class HeatQuery(OperationBody, frozen=True, kw_only=True):
 class MissQuery(OperationBody, frozen=True, kw_only=True):
     """Asks why a *line* of *app* has missed a crossing. *counted* has its counts near that time."""
 
-    app: BoundedName
-    line: BoundedName
-    direction: Literal["in", "out"]
+    app: BoundedName = ""
+    line: BoundedName = ""
+    direction: Literal["in", "out"] = "in"
     counted: Annotated[list[_Time], msgspec.Meta(max_length=1000)] = []
 
 

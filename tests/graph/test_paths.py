@@ -104,6 +104,20 @@ def test_a_door_at_which_people_appear_and_vanish_gets_no_advice():
     assert advice((inward + outward + passing) * 6, y=300) == ""
 
 
+def test_tracks_that_end_well_before_a_door_give_no_advice():
+    through, aside = walk((600, 240), (600, 700)), walk((600, 700), (600, 430))
+    assert advice(through * 3 + aside * 5, y=300) == ""
+
+
+def test_a_line_near_the_edge_that_has_counted_gets_no_advice():
+    assert advice([], y=705) == ""
+    assert advice(walk((600, 500), (600, 760), size=(30, 40), step=4), y=710) == ""
+
+
+def test_the_edge_is_not_blamed_for_a_door_below_it():
+    assert "may be hidden" in advice(walk((600, 260), (600, 700)) * 6, y=255)
+
+
 def test_a_few_lost_tracks_among_many_counted_ones_give_no_advice():
     counted, lost = walk((300, 400), (900, 400)), walk((700, 600), (1100, 600))
     assert advice((counted * 4 + lost) * 5, x=640) == ""

@@ -15,7 +15,10 @@ def names(requests):
 
 def test_the_released_names_keep_their_permissions():
     assert names(SUMMARIES) == "events counts learning timeline"
-    assert names(FRAME_READS) == "image thumbnail moment why locate overlay playback export read"
+    assert (
+        names(FRAME_READS)
+        == "image thumbnail moment why locate overlay playback export read logs heat miss"
+    )
     assert names(CHANGES) == "annotate unmark mark learn"
 
 

@@ -3,33 +3,60 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from edgesdk.graph.counting.outcomes import TrackOutcome, line_outcomes, size_of
 from edgesdk.graph.counting.paths import TrackPath
+from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.operators.geometry import Points, centre_of
 from edgesdk.graph.operators.line_count import USUAL_MARGIN
 from edgesdk.support.time_units import SECOND
 
 _LOSSES = ("began beyond", "ended before", "not confirmed")
-_MAX_GAP = 1.5  # in sizes of its box; a track that ends further away says nothing of the line
+# A track that ends further from a line says nothing about it. This is in lengths of the box's
+# shorter side, or of its longer one at the frame's edge, where an object is detected only once most
+# of it is in view.
+_MAX_GAP = 1.5
 _MIN_LOST = 4
 _MIN_LOST_SHARE = 0.3  # of the tracks that reach the line
 _MAJORITY = 2 / 3
 _HANDOVER_NS = 2 * SECOND  # between two tracks of one object
-_NO_ROOM = 2 * USUAL_MARGIN  # of the frame, between a line and its edge
+_AT_EDGE = 1.3  # how far an object that has just come into view reaches, in sizes of its box
+_NO_ROOM = 1.5 * USUAL_MARGIN  # of the frame, between a line and its edge
 _EDGE_BEHIND = {"right": "left", "left": "right", "down": "top", "up": "bottom"}
 
 
 class _Loss(NamedTuple):
+    """Holds a crossing that *path* lacks, and the *way* from the line to where it was seen."""
+
     path: TrackPath
     outcome: TrackOutcome
+    way: str
 
     @property
     def tip(self) -> int:
         """Returns where in the path the end is that lies at the line."""
         return 0 if self.outcome.is_at_start else -1
+
+    @property
+    def is_at_edge(self) -> bool:
+        """Returns whether that end is where objects come into view, at the edge behind the line."""
+        left, top, right, bottom = self.path.boxes[self.tip]
+        info = self.path.info
+        reaches = {"right": right, "left": info.width - left, "down": bottom}
+        reach = reaches.get(self.way, info.height - bottom)  # there, its point is the last to show
+        return reach <= _AT_EDGE * (right - left if self.way in ("left", "right") else bottom - top)
+
+    @property
+    def is_due_to_line(self) -> bool:
+        left, top, right, bottom = box = self.path.boxes[self.tip]
+        gap = self.outcome.gap
+        if not self.is_at_edge:
+            gap *= size_of(box) / max(min(right - left, bottom - top), 1)
+        is_real_end = self.path.has_start if self.outcome.is_at_start else self.path.has_end
+        return is_real_end and self.outcome.cause in _LOSSES and gap <= _MAX_GAP
 
 
 def line_advice(
@@ -51,20 +78,16 @@ def line_advice(
         if outcomes and outcomes[0].cause == "counted":
             counted.append(path)
         elif not path.was_carried and not path.is_rider:
-            losses += [_Loss(path, one) for one in outcomes if _is_loss(path, one)][:1]
+            candidates = (_Loss(path, one, _way_to(one.side, line, path.info)) for one in outcomes)
+            losses += [loss for loss in candidates if loss.is_due_to_line][:1]
     losses = [loss for loss in losses if not _continues_any(loss, counted)]
 
     min_share = _MIN_LOST_SHARE / 2 if had_advice else _MIN_LOST_SHARE
     if len(losses) >= max(_MIN_LOST, min_share * (len(losses) + len(counted))):
-        return _advice_from(losses, line)
-    if len(counted) < _MIN_LOST and (way := _way_from_edge(line)):
+        return _advice_from(losses)
+    if not counted and (way := _way_from_edge(line)):
         return _edge_advice(way)
     return ""
-
-
-def _is_loss(path: TrackPath, outcome: TrackOutcome) -> bool:
-    is_real_end = path.has_start if outcome.is_at_start else path.has_end
-    return is_real_end and outcome.cause in _LOSSES and outcome.gap <= _MAX_GAP
 
 
 def _continues_any(loss: _Loss, counted: Sequence[TrackPath]) -> bool:
@@ -80,23 +103,14 @@ def _continues_any(loss: _Loss, counted: Sequence[TrackPath]) -> bool:
     return False
 
 
-def _advice_from(losses: Sequence[_Loss], line: Points) -> str:
-    info = losses[0].path.info
-    (start_x, start_y), (end_x, end_y) = line
-    right_x, right_y = (start_y - end_y) * info.height, (end_x - start_x) * info.width
-    on_right = sum(loss.outcome.side > 0 for loss in losses)
-    side = 1 if 2 * on_right > len(losses) else -1
-    way = _way(side * right_x, side * right_y)
-    if max(on_right, len(losses) - on_right) < _MAJORITY * len(losses):
+def _advice_from(losses: Sequence[_Loss]) -> str:
+    (way, count), *others = Counter(loss.way for loss in losses).most_common()
+    if count < _MAJORITY * len(losses):
         return (
             "misses objects, because many tracks break off at it; something may hide them there. "
-            f"Move it {way} or {_way(-side * right_x, -side * right_y)}, to where the view is clear"
+            f"Move it {' or '.join(sorted([way, others[0][0]]))}, to where the view is clear"
         )
-
-    edge = ["left", "top", "right", "bottom"].index(_EDGE_BEHIND[way])
-    border = (0, 0, info.width, info.height)[edge]
-    boxes = [loss.path.boxes[loss.tip] for loss in losses]
-    if 2 * sum(abs(box[edge] - border) < size_of(box) for box in boxes) >= len(losses):
+    if 2 * sum(loss.is_at_edge for loss in losses) >= len(losses):
         return _edge_advice(way)
     return (
         "misses objects, because many tracks begin or end at it; beyond it they may be hidden or "
@@ -111,7 +125,10 @@ def _edge_advice(way: str) -> str:
     )
 
 
-def _way(x: float, y: float) -> str:
+def _way_to(side: int, line: Points, info: FrameInfo) -> str:
+    """Returns the way in the image from *line* to its right *side*, which is 1, or to its left."""
+    (start_x, start_y), (end_x, end_y) = line
+    x, y = side * (start_y - end_y) * info.height, side * (end_x - start_x) * info.width
     if abs(x) > abs(y):
         return "right" if x > 0 else "left"
     return "down" if y > 0 else "up"

@@ -24,7 +24,14 @@ _MAX_EXPLAINED = 50  # misses; each takes a short recount
 _Z_95 = 1.96
 _MIN_GAP_MS = 2000  # a shorter time without analysis is not listed
 _NEAR_MS = 5000  # the counts that a miss could be mistaken for
+_SHIFTS_MS = range(-8000, 8001, 500)  # of the time at which objects reach a line that was moved
+_MIN_GAIN = 2  # of pairs, for which a shift is accepted
+_MIN_GAIN_SHARE = 0.1
+_SECOND_MS = 1000
 _MS_US = 1000
+
+NOT_ANALYSED = "not analysed"
+"""The reason of a crossing that is no miss."""
 
 LineName = tuple[str, str]
 """An application, and its output."""
@@ -87,47 +94,27 @@ def compare(
     logs: Mapping[LineName, CounterLog],
     explain: Explain,
     fps: float = WATCH_FPS,
+    *,
+    may_have_moved: bool = False,
 ) -> AuditReport:
     """Compares *tally* with the *logs* of its camera's lines, which analyse *fps* frames per
-    second. Raises UsageError for a line that is unknown or ambiguous."""
-    report = AuditReport(camera=tally.camera, watched=united_spans(tally.watched))
-    delay_ms = round(1000 * CONFIRMING_FRAMES / fps)
-    crossings: dict[LineName, list[TrueCrossing]] = {}
-    names = {
-        name: _line_named(name, logs) for name in {*tally.lines, *(c.line for c in tally.crossings)}
-    }
-    for name in tally.lines:
-        crossings[names[name]] = []
+    second. If the lines *may_have_moved* since the tally, objects reach them earlier or later.
+    Raises UsageError for a line that is unknown or ambiguous."""
+    names = {*tally.lines, *(crossing.line for crossing in tally.crossings)}
+    lines = {name: _line_named(name, logs) for name in names}
+    crossings: dict[LineName, list[TrueCrossing]] = {lines[name]: [] for name in tally.lines}
     for crossing in tally.crossings:
-        crossings.setdefault(names[crossing.line], []).append(crossing)
+        crossings.setdefault(lines[crossing.line], []).append(crossing)
 
-    explained = 0
-    gaps = []
+    judge = _Judge(tally, explain, fps, may_have_moved=may_have_moved)
     for line, true in crossings.items():
-        log = logs.get(line) or CounterLog("line", [], [], [])
-        analysed = [
-            (start // _MS_US - delay_ms, end // _MS_US + delay_ms) for start, end in log.analysed
-        ]
-        gaps += spans_without(report.watched, analysed)
-        for direction in DIRECTIONS:
-            counts = [(us // _MS_US, label) for us, label, way in log.counted if way == direction]
-            own = [crossing for crossing in true if crossing.direction == direction]
-            row = AuditRow(line[1], direction)
-            for mistake in _judge(row, own, counts, report.watched, analysed, delay_ms):
-                if mistake.kind == "missed" and explained < _MAX_EXPLAINED:
-                    explained += 1
-                    near = [at_ms for at_ms, _ in counts if abs(at_ms - mistake.at_ms) < _NEAR_MS]
-                    mistake.reason = explain(line, direction, mistake.at_ms, near)
-                report.mistakes.append(mistake)
-            report.rows.append(row)
+        judge.add_line(line, true, logs.get(line) or CounterLog("line", [], [], []))
 
+    report = judge.report
     report.mistakes.sort(key=lambda mistake: mistake.at_ms)
-    report.not_analysed = [span for span in united_spans(gaps) if span[1] - span[0] >= _MIN_GAP_MS]
     matched = sum(row.matched for row in report.rows)
     report.counted = _share(matched, sum(row.true for row in report.rows))
     report.correct = _share(matched, matched + sum(row.extra for row in report.rows))
-    if sum(row.missed for row in report.rows) > _MAX_EXPLAINED:
-        report.notes.append(f"only {_MAX_EXPLAINED} misses have their reasons")
     return report
 
 
@@ -148,38 +135,99 @@ def _line_named(name: str, lines: Iterable[LineName]) -> LineName:
     return matches[0] if matches else ("", name)  # nothing was analysed
 
 
-def _judge(
-    row: AuditRow,
-    true: Sequence[TrueCrossing],
-    counts: Sequence[tuple[int, str]],
-    watched: Sequence[TimeSpan],
-    analysed: Sequence[TimeSpan],
-    delay_ms: int,
-) -> list[AuditMistake]:
-    """Fills in *row*, and returns its mistakes. *counts* are times and classes."""
-    slack_ms = 1000 * SLACK_S
-    times = [crossing.at_ms for crossing in true], [at_ms for at_ms, _ in counts]
-    pairs = matched_pairs(*times, slack_ms, slack_ms + delay_ms)
+class _Judge:
+    """Adds the figures and the mistakes of each line to its *report*."""
 
-    mistakes = []
-    for index, (at_ms, _, _, label) in enumerate(true):
-        if index in pairs:
-            row.matched += 1
-            row.other_class += label.casefold() not in ("", counts[pairs[index]][1].casefold())
-        elif _is_within(at_ms, analysed):
-            row.missed += 1
-            mistakes.append(AuditMistake("missed", at_ms, row.line, row.direction, label))
-        else:
-            row.not_analysed += 1
-            mistakes.append(AuditMistake("not analysed", at_ms, row.line, row.direction, label))
-    row.true = row.matched + row.missed
+    def __init__(
+        self, tally: CrossingTally, explain: Explain, fps: float, *, may_have_moved: bool
+    ) -> None:
+        self.report = AuditReport(camera=tally.camera, watched=united_spans(tally.watched))
+        self._explain = explain
+        self._explained = 0
+        self._may_have_moved = may_have_moved
+        self._delay_ms = round(_SECOND_MS * CONFIRMING_FRAMES / fps)
+        self._late_ms = _SECOND_MS * SLACK_S + self._delay_ms
+        if all(crossing.at_ms % _SECOND_MS == 0 for crossing in tally.crossings):
+            self._late_ms += _SECOND_MS  # a clock shows the second that has begun
 
-    matched_counts = set(pairs.values())
-    for index, (at_ms, label) in enumerate(counts):
-        if index not in matched_counts and _is_within(at_ms - delay_ms, watched):
-            row.extra += 1
-            mistakes.append(AuditMistake("extra", at_ms, row.line, row.direction, label))
-    return mistakes
+    def add_line(self, line: LineName, true: Sequence[TrueCrossing], log: CounterLog) -> None:
+        delay_ms = self._delay_ms
+        analysed = [(a // _MS_US - delay_ms, b // _MS_US + delay_ms) for a, b in log.analysed]
+        gaps = spans_without(self.report.watched, analysed)
+        gaps = [(start, end) for start, end in gaps if end - start >= _MIN_GAP_MS]
+        self.report.not_analysed = united_spans([*self.report.not_analysed, *gaps])
+        for direction in DIRECTIONS:
+            counts = [(us // _MS_US, label) for us, label, way in log.counted if way == direction]
+            own = [crossing for crossing in true if crossing.direction == direction]
+            self._add_direction(line, AuditRow(line[1], direction), own, counts, analysed)
+
+    def _add_direction(
+        self,
+        line: LineName,
+        row: AuditRow,
+        true: Sequence[TrueCrossing],
+        counts: Sequence[tuple[int, str]],
+        analysed: Sequence[TimeSpan],
+    ) -> None:
+        """Fills in and adds *row*. *counts* are times and classes."""
+        counted_ms = [at_ms for at_ms, _ in counts]
+        shift_ms, pairs = self._match([crossing.at_ms for crossing in true], counted_ms)
+        if shift_ms:
+            self.report.notes.append(
+                f"objects going {row.direction} reach the line {row.line} about "
+                f"{abs(shift_ms) / _SECOND_MS:g} s {'later' if shift_ms > 0 else 'earlier'} than "
+                "in the tally, which was allowed for"
+            )
+
+        for index, (at_ms, _, _, label) in enumerate(true):
+            if index in pairs:
+                row.matched += 1
+                row.other_class += label.casefold() not in ("", counts[pairs[index]][1].casefold())
+                continue
+            reason = NOT_ANALYSED
+            if _is_within(at_ms + shift_ms, analysed):
+                reason = self._reason(line, row.direction, at_ms + shift_ms, counted_ms)
+            mistake = AuditMistake("missed", at_ms, row.line, row.direction, label, reason)
+            if reason == NOT_ANALYSED:
+                mistake.kind, mistake.reason = "not analysed", ""
+            row.missed += mistake.kind == "missed"
+            row.not_analysed += mistake.kind != "missed"
+            self.report.mistakes.append(mistake)
+        row.true = row.matched + row.missed
+
+        matched_counts = set(pairs.values())
+        for index, (at_ms, label) in enumerate(counts):
+            seen_ms = at_ms - shift_ms - self._delay_ms
+            if index not in matched_counts and _is_within(seen_ms, self.report.watched):
+                row.extra += 1
+                mistake = AuditMistake("extra", at_ms, row.line, row.direction, label)
+                self.report.mistakes.append(mistake)
+        self.report.rows.append(row)
+
+    def _match(self, true_ms: list[int], counted_ms: list[int]) -> tuple[int, dict[int, int]]:
+        """Returns by how much the counts are later than the crossings, and the pairs."""
+
+        def pairs_at(shift_ms: int) -> dict[int, int]:
+            shifted_ms = [at_ms + shift_ms for at_ms in true_ms]
+            return matched_pairs(shifted_ms, counted_ms, _SECOND_MS * SLACK_S, self._late_ms)
+
+        pairs = pairs_at(0)
+        if self._may_have_moved:
+            shift_ms = max(sorted(_SHIFTS_MS, key=abs), key=lambda shift: len(pairs_at(shift)))
+            shifted = pairs_at(shift_ms)
+            # In dense traffic, some shift gains a pair by chance.
+            if len(shifted) - len(pairs) >= max(_MIN_GAIN, _MIN_GAIN_SHARE * len(true_ms)):
+                return shift_ms, shifted
+        return 0, pairs
+
+    def _reason(self, line: LineName, direction: str, at_ms: int, counted_ms: list[int]) -> str:
+        self._explained += 1
+        if self._explained == _MAX_EXPLAINED + 1:
+            self.report.notes.append(f"only {_MAX_EXPLAINED} misses have their reasons")
+        if self._explained > _MAX_EXPLAINED:
+            return ""
+        near_ms = [time_ms for time_ms in counted_ms if abs(time_ms - at_ms) < _NEAR_MS]
+        return self._explain(line, direction, at_ms, near_ms)
 
 
 def _is_within(at_ms: int, spans: Iterable[TimeSpan]) -> bool:

@@ -11,15 +11,16 @@ from edgesdk.graph.counting.paths import TrackPath, TrailFrame, counted_paths
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.operators import OPERATORS
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
+from edgesdk.history.audit.comparison import NOT_ANALYSED
+from edgesdk.history.counts.logs import TimeSpan
 from edgesdk.history.replay.diagnosis import Finding
 from edgesdk.history.replay.trails import StoredTrail
 from edgesdk.history.store.archive import Archive
 from edgesdk.support.time_units import MICROSECOND, SECOND
 
-FOLLOWED_NS = 30 * SECOND
-"""A track is followed for this long, before and after the frame in question."""
-
+_FOLLOWED_NS = 30 * SECOND  # before and after the frame in question
 _MISS_NS = 15 * SECOND  # of the tracks around a missed crossing
+_PAUSE_NS = SECOND  # between a crossing and the nearest frame
 _MAX_GAP = 10.0  # in sizes of a box; a path that ends further from a line is not about to cross it
 _SURE_GAP = 2.0
 _NO_TRACK = (
@@ -34,13 +35,13 @@ def counter_findings(
     """Returns what each line and zone of *plan* made of the object at *point*, in fractions of the
     recorded *frame*. Raises HistoryError."""
     utc_ns = frame.capture_utc_ns
-    span = (utc_ns - FOLLOWED_NS) // MICROSECOND, (utc_ns + FOLLOWED_NS) // MICROSECOND
+    span = (utc_ns - _FOLLOWED_NS) // MICROSECOND, (utc_ns + _FOLLOWED_NS) // MICROSECOND
     trails: dict[object, list[TrailFrame]] = {}
     findings = []
     for app, output, counter in _counters(plan, camera):
         stream = counter.inputs, counter.selectors
         if stream not in trails:
-            trails[stream] = list(StoredTrail(archive, plan, camera, app, output).replayed([span]))
+            trails[stream] = StoredTrail(archive, plan, camera, app, output).of_span(span)
         if not trails[stream]:
             continue
 
@@ -49,11 +50,19 @@ def counter_findings(
         path, is_tracked = path_at(nearest, paths, point)
         name = f"{counter.counts} {output}"
         if path is None:
-            reason = "no confirmed track of it reaches the counter"
+            reason = "it has no confirmed track, or a filter before the counter removes that"
             findings.append(Finding(name, counter.location, False, reason, is_counted=False))
         else:
             findings.append(_finding(name, counter, path, is_tracked=is_tracked))
     return findings
+
+
+def lacks_tracks(archive: Archive, plan: ExecutionPlan, camera: str, span: TimeSpan) -> bool:
+    """Returns whether a line or zone of *plan* gets no frame from the stored values of *span*."""
+    for app, output, _ in _counters(plan, camera):
+        if not list(StoredTrail(archive, plan, camera, app, output).replayed([span])):
+            return True
+    return False
 
 
 def miss_reason(
@@ -62,9 +71,18 @@ def miss_reason(
     """Returns why the line of *trail* has not counted a true crossing. *counted_ns* has the times
     of its counts in that *direction*, which belong to other objects. Raises HistoryError."""
     span = (utc_ns - _MISS_NS) // MICROSECOND, (utc_ns + _MISS_NS) // MICROSECOND
-    frames = list(trail.replayed([span])) or list(trail.from_results([span]))
-    if not frames:
-        return "no tracks of that time are stored"
+    frames = trail.of_span(span)
+    times_ns = [frame.info.capture_utc_ns for frame in frames]
+    before_ns = max((at for at in times_ns if at <= utc_ns), default=utc_ns - _MISS_NS)
+    after_ns = min((at for at in times_ns if at > utc_ns), default=utc_ns + _MISS_NS)
+    is_in_pause = min(utc_ns - before_ns, after_ns - utc_ns) > _PAUSE_NS
+    if is_in_pause and after_ns - before_ns >= _MISS_NS:
+        return NOT_ANALYSED  # the counts tolerate a pause of a minute, such as a short outage
+    if is_in_pause:
+        return (
+            f"no frame was analysed from {_clock(before_ns)} to {_clock(after_ns)}: the gate saw "
+            "too little motion, or the node was restarting or overloaded"
+        )
 
     candidates = []
     for path in counted_paths(frames, trail.counter.start):

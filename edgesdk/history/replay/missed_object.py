@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from edgesdk.history.store.spans import Span
 from edgesdk.support.durations import format_seconds
+from edgesdk.support.time_units import MICROSECOND
 
 if TYPE_CHECKING:
     from edgesdk.graph import Application
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 # Trackers need the frames that precede the requested one.
 BEFORE_NS = 20_000_000_000
 AFTER_NS = 1_000_000_000
+_ONWARD_NS = 6_000_000_000
 # Within this time, an object is assumed not to have moved.
 _SAME_PLACE_NS = 300_000_000
 _EVERY_FRAME_FPS = 1000
@@ -37,7 +39,7 @@ def trace_object(
     traces the object at *place*. *run* processes a span, and returns the plan that it used.
     """
     from edgesdk.capture.recording.recorder import hour_folder
-    from edgesdk.history.replay.counter_findings import FOLLOWED_NS, counter_findings
+    from edgesdk.history.replay.counter_findings import counter_findings, lacks_tracks
     from edgesdk.history.replay.diagnosis import Finding, explain
     from edgesdk.history.replay.evaluation import evaluate
     from edgesdk.history.results import live_end
@@ -80,7 +82,11 @@ def trace_object(
             )
             findings.append(Finding("the node", application.name, False, reason))
 
-    if any(operator.counts == "line" or operator.is_zone for operator in plan.operators):
-        plan = run(Span(archive, utc_ns - FOLLOWED_NS, utc_ns + FOLLOWED_NS), application)
-        findings += counter_findings(archive, plan, camera, frame.info, place)
-    return frame.info, findings
+    # Where the application has not run live, a track needs some more frames to reach a counter.
+    onward_ns = utc_ns + AFTER_NS, utc_ns + _ONWARD_NS
+    is_tracked = any(finding.passed and finding.operator == "track" for finding in findings)
+    if is_tracked and len(archive.frame_rows(camera, *onward_ns)):
+        onward_us = onward_ns[0] // MICROSECOND, onward_ns[1] // MICROSECOND
+        if lacks_tracks(archive, plan, camera, onward_us):
+            run(Span(archive, *onward_ns), application)
+    return frame.info, findings + counter_findings(archive, plan, camera, frame.info, place)

@@ -15,7 +15,7 @@ from edgesdk.graph.counting.placement import line_advice
 from edgesdk.graph.operators import USUAL_CONFIRM
 from edgesdk.graph.operators.count import ZoneCount
 from edgesdk.graph.operators.line_count import USUAL_MARGIN, LineCount
-from edgesdk.history.counts.logs import SECOND_US, TimeSpan, spans_without, united_spans
+from edgesdk.history.counts.logs import HOUR_US, SECOND_US, TimeSpan, spans_without, united_spans
 from edgesdk.history.events.index import LATEST_US, EventIndex, EventQuery
 from edgesdk.history.replay.configured import present_settings
 from edgesdk.history.replay.trails import StoredTrail
@@ -32,6 +32,7 @@ _MAX_TRACKS = 500
 _MAX_FRAMES = 9000
 _MAX_SIGHTINGS = 30_000
 _MAX_READ_US = 1800 * SECOND_US
+_MAX_HOURS = 12
 _MAX_TRACK_US = 120 * SECOND_US  # of a parked car, only the arrival is read
 _MARGIN_US = 3 * SECOND_US
 _DECIMALS = 3
@@ -109,7 +110,8 @@ class LatestTracks:
         for event in events:
             end_us = min(event.end_us, event.start_us + _MAX_TRACK_US) + _MARGIN_US
             spans = united_spans([*spans, (event.start_us - _MARGIN_US, end_us)])
-            if sum(end - start for start, end in spans) > _MAX_READ_US:
+            hours = {start // HOUR_US for start, _ in spans}
+            if sum(end - start for start, end in spans) > _MAX_READ_US or len(hours) > _MAX_HOURS:
                 break
         return spans
 

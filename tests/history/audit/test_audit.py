@@ -18,13 +18,21 @@ from typer.testing import CliRunner
 
 from edgesdk.cli.counts import counts
 from edgesdk.cli.history import why
+from edgesdk.config import load_config
 from edgesdk.errors import UsageError
-from edgesdk.history.audit.comparison import compare
+from edgesdk.history.audit.comparison import NOT_ANALYSED, compare
 from edgesdk.history.audit.matching import matched_pairs
 from edgesdk.history.audit.tally import CrossingTally, TallyStore, TrueCrossing
 from edgesdk.history.audit.tally_file import read_tally, tally_csv
 from edgesdk.history.counts.logs import CounterLog
+from edgesdk.history.replay.configured import applications_on, recording_plan
+from edgesdk.history.replay.counter_findings import miss_reason
+from edgesdk.history.replay.trails import StoredTrail
+from edgesdk.history.store.archive import Archive
 from tests.history.audit.gate import GATE_TALLY, START_MS, recorded_gate, write_gate
+from tests.history.corrections.yard import Yard
+from tests.history.scenes import seen, store_tracks
+from tests.history.stored import SECOND
 from tests.waiting import PATIENCE
 
 TIMES = st.lists(st.integers(0, 40), min_size=1, max_size=8)
@@ -62,6 +70,33 @@ def test_only_watched_and_analysed_time_is_judged():
     assert report.not_analysed == [(60_400, 80_000)]
     interval = binomtest(2, 3).proportion_ci(method="wilson")
     assert (report.counted.low, report.counted.high) == pytest.approx(interval, abs=0.001)
+
+
+@pytest.mark.parametrize(("later_s", "may_have_moved", "matched"), [(4, True, 4), (4, False, 0)])
+def test_a_recount_allows_for_the_way_to_a_moved_line(later_s, may_have_moved, matched):
+    times_s = 10, 21, 35, 50
+    crossings = [TrueCrossing(at_s * 1000, "gate", "in") for at_s in times_s]
+    tally = CrossingTally(camera="c", lines=["gate"], watched=[(0, 60_000)], crossings=crossings)
+    counted = [((at_s + later_s) * 10**6, "car", "in") for at_s in times_s]
+    logs = {("app", "gate"): CounterLog("line", counted, [(0, 60 * 10**6)], [])}
+    report = compare(tally, logs, lambda *_: "", may_have_moved=may_have_moved)
+    assert (report.rows[0].matched, len(report.notes)) == (matched, may_have_moved)
+
+
+def test_a_crossing_in_an_outage_that_the_counts_tolerate_is_no_miss(tmp_path):
+    Yard(tmp_path)
+    config = load_config(tmp_path / "node.toml")
+    archive = Archive(tmp_path / "history")
+    start_ns = START_MS * 10**6
+    frames = seen(start_ns, 5, {}) + seen(start_ns + 13 * SECOND, 5, {})
+    store_tracks(archive.root / "yard", frames + seen(start_ns + 50 * SECOND, 5, {}), app="yard")
+    plan = recording_plan(config, archive, applications_on(config, "yard", "yard"), "yard")
+    trail = StoredTrail(archive, plan, "yard", "yard", "gate")
+
+    reasons = [miss_reason(trail, "in", start_ns + at_s * SECOND) for at_s in (2, 8, 30)]
+    assert reasons[0].startswith("no track came near")
+    assert reasons[1].startswith("no frame was analysed")
+    assert reasons[2] == NOT_ANALYSED
 
 
 @pytest.mark.parametrize(

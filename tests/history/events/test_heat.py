@@ -53,7 +53,7 @@ def test_each_second_counts_once_at_the_foot_of_its_box(tmp_path, monkeypatch, f
         assert divmod(int(np.argmax(whole.seconds)), COLUMNS) == (24, 8)
     assert sum(heat(tmp_path, (1, 2)).seconds) == sum(heat(tmp_path, label="car").seconds) == 30
 
-    store_tracks(tmp_path / "door", standing(1040, 0, "car"), app="again")
+    store_tracks(tmp_path / "door", standing(1100, 10, "car"), app="again")
     assert sum(heat(tmp_path).seconds) == 100
 
 

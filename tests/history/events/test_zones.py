@@ -280,7 +280,7 @@ def test_a_track_has_the_zones_of_all_its_hours_and_applications(
 def test_a_cache_without_zones_is_rebuilt(tmp_path: Path) -> None:
     store(tmp_path, (PERSON, {"z": zone_count(1, 1)}))
     (files,) = event_cache.result_files(str(next(tmp_path.rglob("*.jsonl")).parent))
-    header, summary, _ = json.loads(msgspec.json.encode(event_cache.updated(files, None)))
+    header, summary, *_ = json.loads(msgspec.json.encode(event_cache.updated(files, None)))
     del header["zones"], summary["events"][0][-1], header["outline"]["events"][0][-1]
     former = f"edgesdk events 1\n{json.dumps(header)}\n{json.dumps(summary)}"
     Path(files.path(".events")).write_text(former)

@@ -85,7 +85,8 @@ function pause(message = "") {
 async function momentOf(source, ms) {
   /** @type {{utc_ns: string, lines?: Record<string, [number, number][]>}} */
   const frame = await getJson(cameraAddress(source, `${ms}.json`));
-  const entries = Object.entries(frame.lines ?? {});
+  if (!frame.lines) throw new Error("The camera's node is too old for an audit. Upgrade it.");
+  const entries = Object.entries(frame.lines);
   const shortName = (/** @type {string} */ name) => name.slice(name.indexOf(".") + 1); // without the application
   const isUnique = (/** @type {string} */ name) => entries.filter(([other]) => shortName(other) === shortName(name)).length === 1;
   return { ms: Number(BigInt(frame.utc_ns) / 1000000n), lines: new Map(entries.map(([name, ends]) => [isUnique(name) ? shortName(name) : name, ends])) };
