@@ -104,7 +104,7 @@ def _of_line(tally: CrossingTally, name: str) -> CrossingTally:
     own = [line for line in tally.lines if line.casefold() == name.casefold()] or tally.lines
     if len({line.casefold() for line in own}) > 1:
         raise UsageError(f"--name {name}: the tally has the lines {', '.join(tally.lines)}")
-    crossings = [one._replace(line=name) for one in tally.crossings if one.line in own]
+    crossings = [true._replace(line=name) for true in tally.crossings if true.line in own]
     return replace(tally, lines=[name], crossings=crossings)
 
 
@@ -115,7 +115,7 @@ def _in_period(tally: CrossingTally, options: AuditOptions) -> CrossingTally:
     end_ms = _moment_ms(options.last) or sys.maxsize
     if options.last and is_whole_day(options.last):
         end_ms += DAY // MILLISECOND
-    crossings = [one for one in tally.crossings if start_ms <= one.at_ms <= end_ms]
+    crossings = [true for true in tally.crossings if start_ms <= true.at_ms <= end_ms]
     watched = spans_without(tally.watched, [(-1, start_ms), (end_ms, sys.maxsize)])
     if not tally.watched and crossings:
         times_ms = [crossing.at_ms for crossing in crossings]
@@ -149,7 +149,7 @@ def _camera_of(
     cameras = sorted(cameras)
     titles = {counter.title.casefold(): counter.camera for counter in stored.counters}
     lines = {line.casefold() for line in tally.lines}
-    with_lines = {one.camera for one in stored.counters if one.name.casefold() in lines}
+    with_lines = {line.camera for line in stored.counters if line.name.casefold() in lines}
     if named:
         candidates = {named if named in cameras else titles.get(named.casefold(), named)}
     else:
@@ -236,10 +236,10 @@ def _print_report(report: AuditReport, links: list[str]) -> None:
         print(*(f"  {text}" for text in (mistake.reason, link) if text), sep="\n")
 
 
-def _print_share(what: str, share: AuditShare | None) -> None:
+def _print_share(meaning: str, share: AuditShare | None) -> None:
     if share is not None:
         value, low, high = (f"{100 * part:.0f}" for part in astuple(share))
         print(
-            f"{value} % {what}. With this many, the share lies between {low} and {high} % "
+            f"{value} % {meaning}. With this many, the share lies between {low} and {high} % "
             "(95 % confidence)."
         )

@@ -31,8 +31,10 @@ def print_values(report: CountReport, *, with_histograms: bool) -> None:
     for kind, title in (("line", f"Speeds in {report.speed_unit}"), ("zone", "Stays in seconds")):
         rows = []
         for counter in report.counters:
-            for label, one in _distributions(counter.total).items() if counter.kind == kind else ():
-                numbers = one.count, one.without_value, *_percentiles(one)
+            for label, values in (
+                _distributions(counter.total).items() if counter.kind == kind else ()
+            ):
+                numbers = values.count, values.without_value, *_percentiles(values)
                 rows.append([f"{counter.title}: {counter.name}", label, *numbers])
         if rows:
             print(title)
@@ -52,11 +54,11 @@ def period_columns(counter: CounterReport, speed_unit: str) -> list[str]:
 
 def period_cells(counter: CounterReport, figures: CountFigures) -> list[str]:
     """Returns the two percentiles of each class in one period."""
-    found = _distributions(figures)
+    by_class = _distributions(figures)
     cells = []
     for label in _distributions(counter.total):
-        has_values = label in found and found[label].count
-        cells.append(", ".join(_percentiles(found[label])) if has_values else "-")
+        has_values = label in by_class and by_class[label].count
+        cells.append(", ".join(_percentiles(by_class[label])) if has_values else "-")
     return cells
 
 
@@ -65,7 +67,9 @@ def _distributions(figures: CountFigures) -> Mapping[str, Distribution]:
 
 
 def _percentiles(distribution: Distribution) -> Sequence[str]:
-    return ["-" if one is None else str(one) for one in (distribution.median, distribution.p85)]
+    return [
+        "-" if value is None else str(value) for value in (distribution.median, distribution.p85)
+    ]
 
 
 def _print_histograms(counter: CounterReport, speed_unit: str) -> None:

@@ -41,7 +41,9 @@ def path_at(
     track in that frame. If it has none, that is the path which leads there or comes from there."""
     now_ns = frame.info.capture_utc_ns
     place = complex(point[0] * frame.info.width, point[1] * frame.info.height)
-    boxes = {one.track: one.row_box for one in frame.context.estimates_of(frame.tracks)}
+    boxes = {
+        estimate.track: estimate.row_box for estimate in frame.context.estimates_of(frame.tracks)
+    }
 
     tracked = []
     untracked = []

@@ -78,7 +78,9 @@ def line_advice(
         if outcomes and outcomes[0].cause == "counted":
             counted.append(path)
         elif not path.was_carried and not path.is_rider:
-            candidates = (_Loss(path, one, _way_to(one.side, line, path.info)) for one in outcomes)
+            candidates = (
+                _Loss(path, outcome, _way_to(outcome.side, line, path.info)) for outcome in outcomes
+            )
             losses += [loss for loss in candidates if loss.is_due_to_line][:1]
     losses = [loss for loss in losses if not _continues_any(loss, counted)]
 

@@ -55,14 +55,16 @@ def _other_classes(counter: CounterReport) -> list[str]:
 
 def _value_columns(report: CountReport) -> list[str]:
     totals = [counter.total for counter in report.counters]
-    lines = {line for total in totals for one in (total.origins or {}).values() for line in one}
+    lines = {
+        line for total in totals for origins in (total.origins or {}).values() for line in origins
+    }
     columns = [_origin_column(line, way) for line in sorted(lines) for way in DIRECTIONS]
 
-    speeds = [one for total in totals for one in (total.speeds or {}).values()]
-    stays = [one for total in totals for one in (total.stays or {}).values()]
+    speeds = [values for total in totals for values in (total.speeds or {}).values()]
+    stays = [values for total in totals for values in (total.stays or {}).values()]
     for name, unit, distributions in (("speed", report.speed_unit, speeds), ("stay", "s", stays)):
         if distributions:
-            widest = max(distributions, key=lambda one: len(one.histogram))
+            widest = max(distributions, key=lambda values: len(values.histogram))
             columns += _distribution_cells(name, unit, widest)
     return columns
 

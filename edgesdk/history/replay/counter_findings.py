@@ -46,7 +46,7 @@ def counter_findings(
             continue
 
         paths = counted_paths(trails[stream], counter.start)
-        nearest = min(trails[stream], key=lambda one: abs(one.info.capture_utc_ns - utc_ns))
+        nearest = min(trails[stream], key=lambda stored: abs(stored.info.capture_utc_ns - utc_ns))
         path, is_tracked = path_at(nearest, paths, point)
         name = f"{counter.counts} {output}"
         if path is None:
@@ -76,7 +76,10 @@ def miss_reason(
     before_ns = max((at for at in times_ns if at <= utc_ns), default=utc_ns - _MISS_NS)
     after_ns = min((at for at in times_ns if at > utc_ns), default=utc_ns + _MISS_NS)
     is_in_pause = min(utc_ns - before_ns, after_ns - utc_ns) > _PAUSE_NS
-    if is_in_pause and after_ns - before_ns >= _MISS_NS:
+    is_outage = after_ns - before_ns >= _MISS_NS or any(
+        frame.is_restart and frame.info.capture_utc_ns == after_ns for frame in frames
+    )
+    if is_in_pause and is_outage:
         return NOT_ANALYSED  # the counts tolerate a pause of a minute, such as a short outage
     if is_in_pause:
         return (
@@ -129,7 +132,7 @@ def _finding(name: str, counter: PlannedOperator, path: TrackPath, *, is_tracked
     has_passed = bool(counts) or not outcomes or path.is_rider
     if counts:
         word = "crossed {} at {}" if noun == "line" else "entered at {1}"
-        text = ", and ".join(word.format(one.direction, _clock(one.utc_ns)) for one in counts)
+        text = ", and ".join(word.format(count.direction, _clock(count.utc_ns)) for count in counts)
         text = f"its track {text}"
     elif path.is_rider:
         text = "it rides a vehicle, which counts in its place"

@@ -92,7 +92,9 @@ def _frames_of(results: Iterable[ResultLine]) -> Iterator[TrailFrame]:
 
 def _tracks_of(outputs: Iterable[StoredOutput]) -> Detections:
     """Returns the one of *outputs* with the most tracks."""
-    tracked = [[item for item in one.items or () if item.box and item.track_id] for one in outputs]
+    tracked = [
+        [item for item in output.items or () if item.box and item.track_id] for output in outputs
+    ]
     items = max(tracked, key=len)
     detections = Detections(
         np.array([item.box for item in items], np.float32).reshape(-1, 4),

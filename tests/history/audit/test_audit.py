@@ -98,6 +98,9 @@ def test_a_crossing_in_an_outage_that_the_counts_tolerate_is_no_miss(tmp_path):
     assert reasons[1].startswith("no frame was analysed")
     assert reasons[2] == NOT_ANALYSED
 
+    store_tracks(archive.root / "yard", seen(start_ns + 62 * SECOND, 5, {}), app="yard", first=0)
+    assert miss_reason(trail, "in", start_ns + 58 * SECOND) == NOT_ANALYSED  # a short restart
+
 
 @pytest.mark.parametrize(
     "text",
