@@ -102,6 +102,7 @@ def count_report():
 def test_counts_begin_with_a_table_that_stays_sorted(page, url):
     report = count_report()
     page.route(re.compile("/past/counts"), lambda route: route.fulfill(json=report))
+    page.route(re.compile("/past/events"), lambda route: route.fulfill(json={"cameras": []}))
     page.goto(f"{url}/counts")
     rows = page.locator("#overview tbody tr")
     page.get_by_role("button", name="In", exact=True).click()

@@ -111,12 +111,15 @@ def _heat_of_each(
     has_progress = False  # which the next request can build on
     while uncached:
         if time.monotonic() - started_s > (_READING_S if has_progress else _UNCACHED_S):
-            heat_map.complete = not has_progress
-            if not has_progress:
+            if has_progress:
+                heat_map.complete = False
+            else:
                 heat_map.notes.append("older hours are missing, as no cache can be written")
             return
 
         summaries = summarise_apart(uncached[:_BATCH_FILES], _READING_S)
+        if not all(cached.header.has_heat for cached in summaries):
+            heat_map.complete = False  # results were packed or deleted since they were listed
         for files, cached in zip(uncached, summaries, strict=False):
             with suppress(OSError):
                 if may_write:

@@ -244,6 +244,10 @@ def test_a_node_compares_previews_and_maps_its_recordings(tmp_path):
             assert (preview["source"], preview["counts"]) == ("recordings", {"out": count})
         assert client.post("/cameras/yard/paths", json={"line": [[2, 0]]}).status_code == 400
 
-        heat = client.get("/past/yard/heat", params={"from": START_MS, "to": START_MS + 1}).json()
+        heat = {"complete": False}
+        while not heat["complete"]:  # as the page does; the node is packing this hour
+            heat = client.get(
+                "/past/yard/heat", params={"from": START_MS, "to": START_MS + 1}
+            ).json()
         assert heat["classes"] == ["person"]
         assert sum(heat["seconds"]) == pytest.approx(6.8, abs=0.7)

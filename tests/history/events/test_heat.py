@@ -57,6 +57,20 @@ def test_each_second_counts_once_at_the_foot_of_its_box(tmp_path, monkeypatch, f
     assert sum(heat(tmp_path).seconds) == 100
 
 
+@pytest.mark.slow
+def test_a_map_is_incomplete_if_its_hour_is_packed_while_it_is_read(tmp_path, monkeypatch):
+    store_tracks(tmp_path / "door", standing(0, 60, "person"))
+    (hour,) = Archive(tmp_path).hours()
+
+    def after_packing(*arguments):
+        pack_hour(hour.folder)
+        return cache.summarise_apart(*arguments)
+
+    monkeypatch.setattr("edgesdk.history.events.heat_maps.summarise_apart", after_packing)
+    assert not heat(tmp_path).complete
+    assert sum(heat(tmp_path).seconds) == 60
+
+
 def test_a_recent_cache_of_release_0_10_gets_its_heat_in_the_background(tmp_path):
     store_tracks(tmp_path / "door", standing(0, 60, "person"))
     (hour,) = Archive(tmp_path).hours()

@@ -33,9 +33,12 @@ ROUTES = {
         GET /past/learning, GET /past/events, GET /past/search, GET /past/events.csv,
         GET /past/{camera}/thumbnails/{at:int}.jpg, POST /past/clips,
         GET /past/{camera}/clips/{clip}.mp4, GET /past/{camera}/boxes, GET /past/counts,
-        GET /past/counts.csv, GET /past/places, GET /past/{camera}/step""",
+        GET /past/counts.csv, GET /past/places, GET /past/{camera}/step,
+        POST /cameras/{camera}/paths, GET /past/{camera}/heat, GET /tallies,
+        GET /tallies/{tally}.csv, POST /tallies/{tally}/comparison""",
     "annotate": "POST /past/verdicts",
-    "edit": "PUT /cameras/{camera}/watch, POST /past/marks, POST /past/learning, POST /past/places",
+    "edit": """PUT /cameras/{camera}/watch, POST /past/marks, POST /past/learning,
+        POST /past/places, PUT /tallies/{tally}, DELETE /tallies/{tally}""",
 }
 KIND_OF = {route.strip(): kind for kind, text in ROUTES.items() for route in text.split(",")}
 EVERYTHING = set(ROUTES)
