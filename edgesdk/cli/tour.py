@@ -30,6 +30,7 @@ _POLL_S = 0.2
 _REPORT_INTERVAL_S = 5.0
 _READY_S = 240.0  # the first run compiles the detector
 _TRY_DOCTOR = "run edgesdk doctor to check this machine"
+_FILMED_FPS = 7  # the video's file states 10, at which its people would walk too fast
 _CLIP_NAME = "tour.mp4"
 _MAX_CLIP_S = 90.0
 _NEXT_STEPS = """
@@ -58,10 +59,10 @@ def tour(
 ) -> None:
     """Count people in a sample video on two nodes, with failover and offloading.
 
-    Two real nodes on this machine share the video as a camera, record it, and count at a line. The
-    first is stopped halfway, and the second takes over. The first returns without an inference
-    runtime, so it offloads its frames. The tour ends with the counts and an annotated video, and
-    deletes its nodes and their recordings.
+    Two real nodes on this machine share the video as a camera, record it, and measure counts and
+    speeds at a line. The first is stopped halfway, and the second takes over. The first returns
+    without an inference runtime, so it offloads its frames. The tour ends with the counts and an
+    annotated video, and deletes its nodes and their recordings.
 
     \b
     Example:
@@ -76,7 +77,7 @@ def tour(
         video, model = _download()
         folder = tempfile.TemporaryDirectory(prefix="edgesdk-tour-", ignore_cleanup_errors=True)
         stack.enter_context(folder)
-        camera_url = stack.enter_context(video_camera(video))
+        camera_url = stack.enter_context(video_camera(video, _FILMED_FPS))
         site = stack.enter_context(closing(TourSite(Path(folder.name), web)))
 
         _print_now("Setting up two nodes, as edgesdk init, invite and join do on two machines.")
@@ -116,7 +117,8 @@ def _start_nodes(site: TourSite) -> None:
     site.start(SECOND)
     _await_state(site, SECOND, "standby")
     _print_now("The second node has found the first, and stands by.")
-    _print_now(f"\nOpen {site.url} for Live, Events, playback and Counts.\n")
+    _print_now(f"\nOpen {site.url} for Live, Events, playback and Counts.")
+    _print_now("On Live, select the camera and choose Paths to see where the people go.\n")
 
 
 def _show_failover(site: TourSite, duration_s: float) -> None:
@@ -180,7 +182,11 @@ def _counts_text(site: TourSite) -> str:
     texts = []
     for counter in site.counts():
         outward = f", out {counter.total.went_out or 0}" if counter.kind == "line" else ""
-        texts.append(f"in {counter.total.came_in or 0}{outward} ({counter.kind} {counter.name})")
+        text = f"in {counter.total.came_in or 0}{outward} ({counter.kind} {counter.name})"
+        speeds = (counter.total.speeds or {}).get("person")
+        if speeds is not None and speeds.median is not None:
+            text += f", median speed {speeds.median} km/h"
+        texts.append(text)
     return "; ".join(texts)
 
 

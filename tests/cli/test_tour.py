@@ -35,7 +35,7 @@ def test_the_camera_repeats_its_video(tmp_path):
         clip.mux(stream.encode())
 
     options = {"analyzeduration": "100000"}
-    with video_camera(tmp_path / "clip.avi") as url, av.open(url, options=options) as camera:
+    with video_camera(tmp_path / "clip.avi", 50) as url, av.open(url, options=options) as camera:
         times = [frame.pts for frame in islice(camera.decode(video=0), 12)]
     assert len(set(times)) == 12
     assert times == sorted(times)

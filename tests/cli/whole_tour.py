@@ -32,6 +32,13 @@ def test_the_tour_fails_over_offloads_and_leaves_only_its_video(tmp_path):
     def get(route):
         return httpx.get(url + route, timeout=PATIENCE, trust_env=False).json()
 
+    def speeds():
+        return get("/past/counts")["counters"][0]["total"].get("speeds", {})
+
+    def paths():
+        options = {"json": {"with_paths": True}, "timeout": PATIENCE, "trust_env": False}
+        return httpx.post(f"{url}/cameras/campus/paths", **options).json()
+
     try:
         for stage in ("Setting up", "records the camera", "Open", "taken over", "Ctrl-C"):
             wait_for(lambda text=stage: text in log.read_text() or tour.poll(), stage, every=0.2)
@@ -41,6 +48,8 @@ def test_the_tour_fails_over_offloads_and_leaves_only_its_video(tmp_path):
         assert get("/cameras")["cameras"]["campus"]["camera"]["owner"] == "second"
         wait_for(lambda: get("/past/counts")["counters"][0]["total"]["classes"], every=1)
         assert get("/past/events")["events"]
+        wait_for(lambda: speeds().get("person", {}).get("count"), "a speed", every=1)
+        wait_for(lambda: paths()["paths"], "the editor's paths", every=1)
 
         def flows():
             nodes = get("/cluster/activity")["nodes"]
@@ -59,6 +68,7 @@ def test_the_tour_fails_over_offloads_and_leaves_only_its_video(tmp_path):
     assert exit_code == 0
     counts = re.search(r"Counts of both nodes: in (\d+), out (\d+)", log.read_text())
     assert int(counts[1]) + int(counts[2]) > 0
+    assert re.search(r"Counts of both nodes: .*median speed [\d.]+ km/h", log.read_text())
     assert int(re.search(r"Offloaded frames: (\d+)", log.read_text())[1]) > 0
     with av.open(str(tmp_path / "tour-2.mp4")) as clip:
         assert clip.streams.video[0].frames > 20

@@ -32,6 +32,8 @@ _RESULTS_FILE = "results.jsonl"
 # This backend has devices only if the configuration declares some.
 _NO_RUNTIME = ["zmq"]
 _LINE = "path"
+# Points of the sample video and their places in metres, fitted to MOT15's labels of it.
+_GROUND = [[0.3, 0.35, 11.6, 15.9], [0.9, 0.35, 16.3, 4.3], [0.9, 0.7, 3.3, 0], [0.3, 0.7, 0, 6.4]]
 _HOST = "127.0.0.1"
 _STOP_S = 20.0  # a handover waits up to 8 s for the standby
 _TIMEOUT_S = 120.0
@@ -68,11 +70,12 @@ class TourSite:
         return self._processes[SECOND].url
 
     def set_up(self, camera_url: str, model: str) -> None:
-        """Gives the first node a camera with a line, and lets the second one join it."""
+        """Gives the first node a camera with a line and a ground, and lets the second one join."""
         first = self._init(FIRST, [NewCamera(_CAMERA, "Campus", camera_url)], f"{_HOST}:0")
         create_cluster(first)
         first_port = free_port(2)  # the second one is for joining
-        params = {"classes": ["person"], "model": model, "lines": {_LINE: [[0.5, 0], [0.5, 1]]}}
+        lines = {_LINE: [[0.5, 0], [0.5, 1]]}
+        params = {"classes": ["person"], "model": model, "lines": lines, "ground": _GROUND}
         set_values(
             first,
             {("apps", _CAMERA, "params"): params, ("cluster", "listen"): f"{_HOST}:{first_port}"},

@@ -20,8 +20,9 @@ _MAX_LAG_S = 0.5
 
 
 @contextmanager
-def video_camera(video: Path) -> Iterator[str]:
-    """Yields the URL of a camera that plays *video* in a loop. All clients see the same moment."""
+def video_camera(video: Path, fps: int) -> Iterator[str]:
+    """Yields the URL of a camera that plays *video* in a loop, at *fps* frames per second. All
+    clients see the same moment."""
     started_s = time.monotonic()
     closed = threading.Event()
 
@@ -33,7 +34,7 @@ def video_camera(video: Path) -> Iterator[str]:
                 self.send_response(200)
                 self.send_header("Content-Type", "video/mp2t")
                 self.end_headers()
-                for chunk in _live_stream(video, started_s):
+                for chunk in _live_stream(video, fps, started_s):
                     if closed.is_set():
                         break
                     self.wfile.write(chunk)
@@ -51,7 +52,7 @@ def video_camera(video: Path) -> Iterator[str]:
             server.shutdown()
 
 
-def _live_stream(video: Path, started_s: float) -> Iterator[bytes]:
+def _live_stream(video: Path, fps: int, started_s: float) -> Iterator[bytes]:
     """Yields each frame as MPEG-TS when it is due, for a loop that began at *started_s*."""
     buffer = io.BytesIO()
     with (
@@ -59,7 +60,6 @@ def _live_stream(video: Path, started_s: float) -> Iterator[bytes]:
         av.open(buffer, "w", "mpegts", {"flush_packets": "1"}) as output,
     ):
         original = source.streams.video[0]
-        fps = round(float(original.average_rate or 1))
         stream = output.add_stream("libx264", fps, _ENCODER_OPTIONS | {"g": str(fps)})
         stream.codec_context.width = original.codec_context.width
         stream.codec_context.height = original.codec_context.height
