@@ -40,7 +40,6 @@ nav:
       - start/second-machine.md
       - start/many-boards.md
       - start/better-detector.md
-      - start/hardware.md
       - start/concepts.md
   - NVRs:
       - nvrs/detector-pool.md
@@ -55,7 +54,6 @@ nav:
       - applications/extend-watch.md
       - applications/testing.md
       - applications/supervision.md
-      - applications/count-cars.md
       - applications/sources.md
       - applications/client-cameras.md
       - applications/operators.md
@@ -85,7 +83,6 @@ nav:
           - operation/certificates.md
           - operation/load-balancing.md
           - operation/wifi.md
-          - operation/cluster-failures.md
           - operation/shared-cameras.md
           - operation/replace-a-machine.md
           - operation/deployment.md
@@ -114,7 +111,8 @@ nav:
       - reference/times-and-sizes.md
       - reference/watch.md
       - reference/notifications.md
-      - reference/failover.md
+      - reference/places.md
+      - reference/model-lists.md
       - reference/memory-and-threads.md
       - reference/cli.md
       - reference/exit-codes-and-json.md

@@ -55,7 +55,12 @@ def test_links_and_their_anchors_exist(page):
 
 
 def test_the_readme_is_short():
-    assert len((ROOT / "README.md").read_text(encoding="utf-8").split()) <= 1100
+    assert len((ROOT / "README.md").read_text(encoding="utf-8").split()) < 1000
+
+
+def test_the_manual_is_short():
+    pages = [page.read_text(encoding="utf-8") for page in DOCS.rglob("*.md")]
+    assert len(" ".join(pages).split()) < 140_000
 
 
 def test_only_the_upgrade_pages_describe_earlier_releases():
@@ -145,12 +150,11 @@ def test_the_readme_and_the_tutorials_run_as_printed(tmp_path, records):
         "README.md",
         "docs/start/quick-start.md",
         "docs/applications/tutorial.md",
-        "docs/applications/count-cars.md",
     ]
     assert follow(pages[:2], tmp_path) == 1
     assert follow(pages[2:], tmp_path) == 7
     assert records(tmp_path / "tutorial/results.jsonl")[-1]["outputs"]["line"]["out"] == 1
-    assert any(r["outputs"]["cars"]["total"] for r in records(tmp_path / "cars.jsonl"))
+    assert any(r["outputs"]["cars"]["total"] for r in records(tmp_path / "tutorial/cars.jsonl"))
 
     program = (tmp_path / "people.py").read_text()
     assert '.asset("vtest.avi")' in program

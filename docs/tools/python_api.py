@@ -46,15 +46,17 @@ def _module_page(module: Any, links: dict[str, str]) -> Iterator[str]:
     yield _description(module)
     members = _public_members(module)
     definitions = {name: member for name, member in members.items() if not member.is_attribute}
-    contents, sections = [], []
+    elsewhere, sections = [], []
     for name, member in sorted(definitions.items()):
         # A class and a function may differ only in case, which anchors ignore.
         kind = member.kind.value
-        if member.canonical_path not in links:
+        if member.canonical_path in links:
+            elsewhere.append(f"[`{name}`]({links[member.canonical_path]})")
+        else:
             links[member.canonical_path] = f"{module.path}.md#{kind}-{name.lower()}"
             sections += [f"## {kind} {name}", *_definition(name, member)]
-        contents.append(f"[`{name}`]({links[member.canonical_path]})")
-    yield ",\n".join(contents)
+    if elsewhere:
+        yield f"It also exports {', '.join(elsewhere)}."
     yield _attributes(members, {})
     yield from sections
 
@@ -77,15 +79,14 @@ def _public_members(parent: Any) -> dict[str, Any]:
 def _definition(name: str, member: Any) -> Iterator[str]:
     if member.is_function:
         overloads = member.overloads or [member]
-        yield _code("\n".join(_signature(f"def {name}", overload) for overload in overloads))
+        yield _declaration("\n".join(_signature(name, overload) for overload in overloads))
         yield _description(member)
         return
-    bases = ", ".join(map(str, member.bases))
-    lines = [f"class {name}({bases})" if bases else f"class {name}"]
+    if member.bases:
+        yield f"Bases: {', '.join(f'`{base}`' for base in member.bases)}"
     constructor = member.members.get("__init__")
     if constructor is not None:
-        lines.append(_signature(name, constructor))
-    yield _code("\n".join(lines))
+        yield _declaration(_signature(name, constructor))
     description, meanings = _split_attributes(_description(member))
     yield description
     if constructor is not None:
@@ -165,6 +166,10 @@ def _signature(head: str, function: Any) -> str:
         signature = f"{head}(\n" + "".join(f"    {part},\n" for part in parts) + f"){returns}"
     decorators = function.labels & {"classmethod", "staticmethod"}
     return "".join(f"@{label}\n" for label in decorators) + signature
+
+
+def _declaration(signature: str) -> str:
+    return _code(signature) if "\n" in signature else f"`{signature}`"
 
 
 def _code(text: str) -> str:
