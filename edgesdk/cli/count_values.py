@@ -82,5 +82,5 @@ def _print_histograms(counter: CounterReport, speed_unit: str) -> None:
                 rows.append([start, count, "#" * round(_BAR_LENGTH * count / highest)])
         if rows:
             print(f"{counter.title}: {counter.name}, {noun} of {label}")
-            print_table([f"from ({unit})", "objects", ""], rows)
+            print_table([f"from ({unit})", noun, ""], rows)
             print()

@@ -445,8 +445,11 @@ class Recorder:
                 width = stream.codec_context.width
                 height = stream.codec_context.height
                 self._output_stream = self._container.add_stream_from_template(stream, opaque=True)
-        except (av.error.FFmpegError, ValueError) as error:
+        except av.error.FFmpegError as error:
             self._fail(error)
+            return
+        except ValueError as error:  # MP4 cannot hold this codec
+            self._fail(ValueError(f"{error}; use H.264, H.265 or MJPEG, or remove keep"))
             return
 
         self._muxer_output.awaits_hevc_header = (

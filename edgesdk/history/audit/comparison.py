@@ -111,7 +111,7 @@ def compare(
         judge.add_line(line, true, logs.get(line) or CounterLog("line", [], [], []))
 
     report = judge.report
-    report.mistakes.sort(key=lambda mistake: mistake.at_ms)
+    report.mistakes.sort(key=lambda mistake: (mistake.kind == NOT_ANALYSED, mistake.at_ms))
     matched = sum(row.matched for row in report.rows)
     report.counted = _share(matched, sum(row.true for row in report.rows))
     report.correct = _share(matched, matched + sum(row.extra for row in report.rows))

@@ -41,10 +41,16 @@ def _rows(report: CountReport, value_columns: Sequence[str]) -> Iterator[tuple[o
                     None if figures.came_in is None else inward,
                     None if figures.went_out is None else outward,
                     "; ".join(figures.status),
-                    *map(values.get, value_columns),
+                    *(_cell(values, column) for column in value_columns),
                 )
     for node, reason in report.absent.items():
         yield (f"Incomplete: node {node} is missing: {reason}",)
+
+
+def _cell(values: _Cells, column: str) -> object:
+    """A range above a counter's own histogram has no objects, which is not the same as no value."""
+    name, _, _ = column.partition(" from ")
+    return values.get(column, 0 if f"{name} measured" in values else None)
 
 
 def _other_classes(counter: CounterReport) -> list[str]:

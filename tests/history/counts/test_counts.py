@@ -28,15 +28,16 @@ from tests.waiting import wait_for
 DAY = "2024-06-12"
 
 
-def use_zone(monkeypatch, name):
-    monkeypatch.setenv("TZ", name)
+def use_zone(name):
+    os.environ["TZ"] = name  # site_time_zone restores it
     time.tzset()
 
 
 @pytest.fixture(autouse=True)
 def site_time_zone():
     with pytest.MonkeyPatch.context() as patch:
-        use_zone(patch, "<+0545>-5:45")
+        patch.setenv("TZ", "<+0545>-5:45")
+        time.tzset()
         yield
     time.tzset()
 
@@ -352,7 +353,7 @@ def test_cached_days_follow_new_results_deletion_and_retention(tmp_path):
 
 @pytest.mark.parametrize(("day", "length"), [("2024-03-31", 23), ("2024-10-27", 25)])
 def test_a_day_on_which_the_clock_changes_has_all_its_hours(monkeypatch, day, length):
-    use_zone(monkeypatch, "CET-1CEST,M3.5.0,M10.5.0/3")
+    use_zone("CET-1CEST,M3.5.0,M10.5.0/3")
     query = CountQuery(first=day, last=day)
     periods = report_periods(query, time.time())
     assert [end - start for start, end in periods.steps] == [3600] * length

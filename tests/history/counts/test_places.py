@@ -134,7 +134,7 @@ def test_a_failover_doubles_nobody(site, tmp_path):
 
 @pytest.mark.parametrize("day", ["2024-03-31", "2024-10-27"])
 def test_summer_time_has_one_reset(site, tmp_path, monkeypatch, day):
-    use_zone(monkeypatch, "CET-1CEST,M3.5.0,M10.5.0/3")
+    use_zone("CET-1CEST,M3.5.0,M10.5.0/3")
     start_s = at("01:00", day)
     crossings = dict.fromkeys(range(start_s + 600, start_s + 10_800, 1800), IN)
     store(tmp_path / "a/front", start_s, start_s + 10_800, crossings=crossings)

@@ -190,7 +190,7 @@ def test_days_are_right_after_the_time_zone_has_changed(road, monkeypatch):
     monkeypatch.setattr("edgesdk.history.camera_access.CameraAccess.owns", lambda *_: True)
     assert measured() == [None, 4]
     assert list(road.rglob("counts.cache"))
-    use_zone(monkeypatch, "<-01>1")  # where the road's hour of UTC ends at midnight
+    use_zone("<-01>1")  # where the road's hour of UTC ends at midnight
     assert measured() == [2, 2]
 
 
