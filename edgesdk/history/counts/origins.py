@@ -90,7 +90,8 @@ def _merged_table(
     for part in parts:
         combined = table_of(part)
         with_repeats = nothing
-        for origin, figures in part.origins.items():
+        origins = part.origins or {part.source: None}  # a recount has only its own figures
+        for origin, figures in origins.items():
             table = combined if figures is None else table_of(figures)
             by_origin[origin] = np.maximum(by_origin.get(origin, nothing), table)
             with_repeats = with_repeats + table

@@ -15,6 +15,7 @@ from edgesdk.config import CameraConfig, Config
 from edgesdk.errors import UsageError
 from edgesdk.history import operations
 from edgesdk.history.counts import days as day_caches
+from edgesdk.history.counts.logs import CounterLog
 from edgesdk.history.counts.periods import CountQuery, report_periods
 from edgesdk.history.events import cache
 from edgesdk.history.events.result_worker import CacheRefresher
@@ -22,6 +23,8 @@ from edgesdk.history.retention.deletion import forget_span
 from edgesdk.history.sql.packing import pack_hour
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.web_view import HistoryPage
+from edgesdk.node.recount.report import CameraRecount
+from edgesdk.node.recount.report import report_of as recount_report
 from tests.history.stored import SECOND, StoringNode
 from tests.waiting import wait_for
 
@@ -222,6 +225,18 @@ def test_the_results_of_release_04_are_counted(tmp_path, is_packed):
     gate, till = report_of(tmp_path).counters
     assert gate.total.classes == {"car": (0, 1), "person": (1, 0)}
     assert till.total.classes == {"dog": (1, 0)}
+
+
+@pytest.mark.parametrize("node", ["", "attic"], ids=["shared", "own"])
+def test_a_recount_has_its_counts_whether_the_camera_is_shared_or_not(tmp_path, node):
+    start_us = at("08:00") * 10**6
+    log = CounterLog("line", [(start_us + 10**6, "car", "in")], [(start_us, start_us + 10**9)], [])
+    recount = CameraRecount(node, "door", "Door", {("watch", "gate"): "line"})
+    recount.add("watch", "gate", start_us, log)
+    now_s = at("12:00")
+    periods = report_periods(CountQuery(first=DAY, last=DAY), now_s)
+    (gate,) = recount_report([recount], periods, report_of(tmp_path), now_s).counters
+    assert gate.total.came_in == 1
 
 
 def test_a_short_outage_is_marked(tmp_path):
