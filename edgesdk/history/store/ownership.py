@@ -179,7 +179,9 @@ class CameraFolders:
                     if mark.camera not in own_cameras:
                         log.warning("%s is from an earlier installation, and is adopted", other)
                         adopted = adoption.taken_over(mark, self.owner, other)
-                        self._save(other, settings.applied_to(adopted))
+                        configured = settings.applied_to(adopted)
+                        # A new reserve applies to the old video too, so it waits like any change.
+                        self._save(other, replace(configured, free=mark.free or configured.free))
                 return folder
         return usual_folder
 

@@ -180,6 +180,16 @@ def test_a_disk_that_reports_freed_space_late_loses_only_what_is_missing(root):
     assert remain(disk.videos) == [False, True, True]
 
 
+def test_a_reserve_that_a_reinstallation_raises_applies_after_a_day(root):
+    disk = Disk(root, 46 * GB, 3 * GB)
+    start(root, free="1%", disk=disk)
+    node = start(root, NOW + HOUR, state="new card", free="5%", disk=disk)
+    node.sweep(NOW + 2 * HOUR)
+    assert all(remain(disk.videos))
+    node.run_until(NOW + 2 * HOUR, NOW + 2 * DAY)
+    assert not all(remain(disk.videos))
+
+
 def test_a_reinstalled_node_adopts_all_its_folders_with_their_periods(root):
     old = StoringNode(root, root.parent / "card", {"door": 30 * DAY, "yard": DAY}, node="board")
     old.sweep(NOW)
