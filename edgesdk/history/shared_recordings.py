@@ -15,7 +15,7 @@ from edgesdk.history.events.heat_maps import HeatMap, summed_heat_maps
 from edgesdk.history.operation_body import OperationBody, PreparedClip, converted
 from edgesdk.history.shared_periods import RecordedPart, merged_row, missing_periods, recorded_parts
 from edgesdk.history.view_requests import EXPORT, HEAT, LOCATE, MOMENT, PLAYBACK, READ, TIMELINE
-from edgesdk.support.node_requests import fan_out
+from edgesdk.support.node_requests import fan_out, is_too_old
 
 if TYPE_CHECKING:
     from edgesdk.history.operation_body import ClipChunk, NodeTimeline
@@ -97,7 +97,8 @@ class SharedRecordings:
             return None
         heat_map = summed_heat_maps(parts)
         for node, error in replies.errors.items():
-            heat_map.notes.append(f"the times when node {node} ran the camera are missing: {error}")
+            cause = "it is too old for heat maps; upgrade it" if is_too_old(error) else error
+            heat_map.notes.append(f"the times when node {node} ran the camera are missing: {cause}")
         return heat_map
 
     def _holders(self, camera: str) -> list[str]:

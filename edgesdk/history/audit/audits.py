@@ -46,7 +46,8 @@ def audit(tally: CrossingTally, call: Call) -> AuditReport:
                 call("miss", {"camera": tally.camera, "at": at_ms, **miss}, tally.node) or ""
             )
         except EdgeError as error:
-            return f"unknown, because {error}"
+            cause = "the node that has this video is too old" if is_too_old(error) else error
+            return f"unknown, because {cause}"
 
     return compare(tally, _stored_logs(tally, call), explain)
 

@@ -29,6 +29,7 @@ from edgesdk.history.events.summary import Column, ResultColumns, Sightings
 COLUMNS = 64
 ROWS = 36
 _TICKS_PER_S = 100
+_MAX_UNSEEN_US = SECOND_US
 
 
 def heat_of(results: ResultColumns) -> Histograms | None:
@@ -51,9 +52,21 @@ def heat_of(results: ResultColumns) -> Histograms | None:
         column = _cell((left + right) / 2, results.width[frame], COLUMNS)
         cells = _cell(bottom, results.height[frame], ROWS) * COLUMNS + column
         slots = results.utc_us[frame] // SLOT_US % SLOTS_PER_DAY
-        ticks = lengths_us[frame] * _TICKS_PER_S / SECOND_US
+        ticks = _seen_us(sightings, lengths_us)[rows] * _TICKS_PER_S / SECOND_US
         parts.append(weighted_histogram((label[:MAX_NAME_LENGTH], None), slots, cells, ticks))
     return joined_heat(parts)
+
+
+def _seen_us(sightings: Sightings, lengths_us: Column) -> Column:
+    """Returns for how long each sighting lasts, given the *lengths_us* of the frames. A pause after
+    it counts only if its track is still there afterwards, since frames may have been dropped."""
+    seen_us = lengths_us[sightings.frame]
+    before_pause = np.flatnonzero(seen_us > _MAX_UNSEEN_US)
+    if len(before_pause):
+        keys = sightings.track * (len(lengths_us) + 1) + sightings.frame
+        has_left = ~np.isin(keys[before_pause] + 1, keys)
+        seen_us[before_pause[has_left]] = _MAX_UNSEEN_US
+    return seen_us
 
 
 def _cell(pixels: Column, frame_side: Column, cell_count: int) -> Column:

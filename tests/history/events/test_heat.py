@@ -71,6 +71,11 @@ def test_a_map_is_incomplete_if_its_hour_is_packed_while_it_is_read(tmp_path, mo
     assert sum(heat(tmp_path).seconds) == 60
 
 
+def test_an_object_that_has_left_during_dropped_frames_gets_no_time_for_them(tmp_path):
+    store_tracks(tmp_path / "door", [*standing(0, 20, "person"), (START + 50 * SECOND, {2: "car"})])
+    assert sum(heat(tmp_path).seconds) == 21
+
+
 def test_a_recent_cache_of_release_0_10_gets_its_heat_in_the_background(tmp_path):
     store_tracks(tmp_path / "door", standing(0, 60, "person"))
     (hour,) = Archive(tmp_path).hours()
