@@ -230,6 +230,7 @@ def test_the_c_example_of_the_readme_compiles():
 
 def test_the_tutorials_programs_are_those_of_the_examples():
     tutorial = (DOCS / "applications/tutorial.md").read_text(encoding="utf-8")
+    tutorial = tutorial.partition("## Count cars")[0]  # that program is only in the manual
     examples = "\n".join(path.read_text() for path in (ROOT / "examples").glob("*.py"))
     functions = re.findall(r"(?:@edge[^\n]*\n)(?:def|class) .*?(?=\n\n\n|```)", tutorial, re.DOTALL)
     assert len(functions) >= 5

@@ -86,6 +86,7 @@ def take_screenshots(page: Page) -> None:
     image = page.locator("#viewer svg")
     image.drag_to(image, source_position={"x": 420, "y": 40}, target_position={"x": 420, "y": 330})
     page.get_by_label("Name").fill("gate")
+    page.get_by_role("button", name="Paths").click()
     page.wait_for_timeout(2_000)
     page.locator("#viewer").screenshot(path=OUT / "editor.jpg", quality=88)
     page.get_by_role("button", name="Discard").click()
