@@ -36,7 +36,10 @@ def handler_of(verb: Verb) -> Handler:
         if verb.with_caller:
             calling_node = caller.node_id if caller.role == "node" else ""
             request = calling_node, body
-        reply = verb.answer(request)
+        if caller.is_restricted and verb.restricted_answer is not None:
+            reply = verb.restricted_answer(request)
+        else:
+            reply = verb.answer(request)
         # A large reply may be MessagePack already.
         return reply if isinstance(reply, Raw) else to_builtins(reply, builtin_types=(bytes,))
 

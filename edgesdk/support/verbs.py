@@ -22,6 +22,7 @@ class Verb(NamedTuple):
         close: Releases what the verb has opened, when the node stops.
         with_caller: *answer* takes a pair instead: the node name in the caller's certificate (empty
             for an administrator), and the body.
+        restricted_answer: Replaces *answer* for a node that was invited with ``--no-cameras``.
     """
 
     answer: Callable[[Any], Any]
@@ -29,6 +30,7 @@ class Verb(NamedTuple):
     max_bytes: int | None = None
     close: Callable[[], object] | None = None
     with_caller: bool = False
+    restricted_answer: Callable[[Any], Any] | None = None
 
 
 def read_body(body: Any, kind: type[T], error: type[Exception], problem: str) -> T:

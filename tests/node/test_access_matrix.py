@@ -5,6 +5,7 @@ from datetime import datetime, timedelta, timezone
 from queue import SimpleQueue
 from types import SimpleNamespace
 
+import httpx
 import pytest
 
 import edgesdk as edge
@@ -18,7 +19,7 @@ from edgesdk.cluster.transport.endpoint import BOTH_ROLES, Handler, NodeClient, 
 from edgesdk.config import parse_config
 from edgesdk.errors import PeerError
 from edgesdk.support.listen import free_port
-from tests.waiting import PATIENCE
+from tests.waiting import PATIENCE, wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -39,14 +40,18 @@ BOTH = """
     clients.frames deploy.program deploy.records history.copies
     history.counts history.erase history.holders history.non_recipients
     history.recipients history.segment history.tracks history.view not_ready notifications.send
-    places.status places.update places.wanted pool search.rank search.site site.summary
+    places.status pool search.rank search.site site.summary
 """
+FROM_RESTRICTED_TOO = "places.update places.wanted"
 # The node itself is a restricted one here, whose own commands must keep working.
 CALLERS = {
     **dict.fromkeys(ONLY_ADMINISTRATORS.split(), ("administrator",)),
     **dict.fromkeys(ONLY_NODES.split(), ("node", "itself")),
     **dict.fromkeys(BOTH.split(), ("administrator", "node", "itself")),
-    **dict.fromkeys(ALSO_RESTRICTED.split(), ("administrator", "node", "itself", "restricted")),
+    **dict.fromkeys(
+        f"{ALSO_RESTRICTED} {FROM_RESTRICTED_TOO}".split(),
+        ("administrator", "node", "itself", "restricted"),
+    ),
 }
 ALSO_SENT_TO_RESTRICTED = """
     activity camera.diagnosis camera.own_watch camera.paths cameras.images cameras.list
@@ -251,3 +256,33 @@ def test_a_request_without_a_body_ignores_one(site):
     assert site.ask("administrator", "deploy.status", {}) == site.ask(
         "administrator", "deploy.status", None
     )
+
+
+def test_a_restricted_node_feeds_only_the_doors_that_name_it(tmp_path):
+    authority = Authority.create(tmp_path / "ca", "site")
+    inviter = Credentials.load(authority.add("a").bundle)
+    board = join_restricted(authority, inviter, "board")
+    port = free_port()
+    cluster = f'[cluster]\nlisten = "{HOST}:%d"\ndiscovery = false\nbundle = "ca/%s.bundle"\n'
+    owner = f"""node.state = "a"
+        web.listen = "{HOST}:0"
+        places.shop.doors = [{{ camera = "door", line = "gate", node = "board" }}]
+        places.hall.doors = [{{ camera = "yard", line = "gate" }}]
+        {cluster % (port, "a")}"""
+    guest = f"""node.state = "board"
+        cameras.door.uri = "synthetic:?width=64&height=64&fps=1"
+        cameras.yard.uri = "synthetic:?width=64&height=64&fps=1"
+        {cluster % (free_port(), "board")}seeds = ["{HOST}:{port}"]"""
+
+    with edge.start_node(parse_config(owner, directory=tmp_path)) as node:
+        wanted = request(board, (HOST, port), "places.wanted", "id", timeout=PATIENCE)
+        assert [counter[:2] for counter, _ in wanted] == [["board", "door"]]
+
+        def faults():
+            places = httpx.get(f"{node.url}/past/places", timeout=PATIENCE).json()
+            return {place["name"]: " ".join(place["problems"]) for place in places}
+
+        with edge.start_node(parse_config(guest, directory=tmp_path)):
+            # Only the board can tell that its camera lacks the line.
+            wait_for(lambda: "has no line 'gate'" in faults()["shop"], every=0.5)
+            assert 'add node = "board"' in faults()["hall"]

@@ -1,7 +1,7 @@
 """Decides what crosses between a node and a restricted one, invited with ``--no-cameras``. Pure.
 
 Whatever is not listed here is refused. Before you list something, check that it reveals nothing
-about the other nodes' cameras, and changes nothing that they report.
+about the other nodes' cameras, and changes nothing that they report unless their owner has said so.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ REFUSAL = "this node was invited with --no-cameras, so other nodes show it nothi
 _MEMBERSHIP = {"who", "revoke", "revocations", "history.members"}
 _MODELS = {"box", "model", "models", "models.loaded", "models.wanted", "live_traffic"}
 _SEARCH_MODEL = {"search.model", "search.text", "search.upload", "search.crop"}
+_DOORS_THAT_NAME_IT = {"places.wanted", "places.update"}  # these have a restricted_answer
 _RECOUNTS = {"history.segment"}
 _ITS_OWN_CAMERAS = {
     "activity",
@@ -33,10 +34,12 @@ _ITS_OWN_CAMERAS = {
 }
 
 # A delta wraps another request, which is checked too.
-VERBS_FROM_RESTRICTED = frozenset({"delta", *_MEMBERSHIP, *_MODELS, *_SEARCH_MODEL})
+_BOTH_WAYS = frozenset({"delta", *_MEMBERSHIP, *_MODELS, *_SEARCH_MODEL})
+
+VERBS_FROM_RESTRICTED = _BOTH_WAYS | _DOORS_THAT_NAME_IT
 """The requests that a node answers for a restricted one."""
 
-VERBS_TO_RESTRICTED = VERBS_FROM_RESTRICTED | _RECOUNTS | _ITS_OWN_CAMERAS
+VERBS_TO_RESTRICTED = _BOTH_WAYS | _RECOUNTS | _ITS_OWN_CAMERAS
 """The requests that a node sends to a restricted one, which reads their bodies."""
 
 RECORD_VERB = "deploy.publish"

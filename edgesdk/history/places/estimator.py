@@ -132,16 +132,23 @@ class OccupancyEstimator:
             self.store.expire(oldest_us, self.counters)
             self._read_versions()
 
-    def wanted_from(self, node: str, sender: str) -> list[tuple[PlaceCounter, CopyCursor]]:
+    def wanted_from(
+        self, node: str, sender: str, *, is_restricted: bool = False
+    ) -> list[tuple[PlaceCounter, CopyCursor]]:
         """Returns the counters that *node*, which has the id *sender*, may have."""
-        counters = [counter for counter in self.counters if counter.node in ("", node)]
+        counters = self._counters_on(node, is_restricted=is_restricted)
         with self.store.transaction():
             return [(counter, self.store.cursor(counter, sender)) for counter in counters]
 
-    def take(self, node: str, update: CounterUpdate) -> None:
+    def _counters_on(self, node: str, *, is_restricted: bool) -> list[PlaceCounter]:
+        """A restricted node could invent any camera, so it has only the counters that name it."""
+        nodes = (node,) if is_restricted else ("", node)
+        return [counter for counter in self.counters if counter.node in nodes]
+
+    def take(self, node: str, update: CounterUpdate, *, is_restricted: bool = False) -> None:
         """Stores an update from *node*, unless no place needs it."""
         with self.store.transaction():
-            if update.counter not in self.counters or update.counter.node not in ("", node):
+            if update.counter not in self._counters_on(node, is_restricted=is_restricted):
                 return
             changed_us = self.store.add(node, update)
             self._states.setdefault(node, {})[update.counter] = update.state

@@ -14,12 +14,13 @@ _MAX_LISTED = 8
 
 
 class SiteCameras(NamedTuple):
-    """Holds the nodes of each known camera, the *connected* ones, including ``OWN_NODE``, and
-    those that were *removed* from the cluster."""
+    """Holds the nodes of each known camera, the *connected* ones, including ``OWN_NODE``, those
+    that were *removed* from the cluster, and the *restricted* ones."""
 
     nodes: Mapping[str, Collection[str]] = {}
     connected: Collection[str] = (OWN_NODE,)
     removed: Collection[str] = ()
+    restricted: Collection[str] = ()
 
 
 class CounterProblem(NamedTuple):
@@ -108,6 +109,10 @@ def counter_problem(
         return CounterProblem("not analysed", unknown_camera(counter, site), is_fault=True)
     if not owners and (absent := nodes.difference(site.connected)):
         return CounterProblem("node off", f"camera {camera}: no answer from {_listed(absent)}")
+    if not counter.node and nodes <= set(site.restricted):
+        remedy = f'add node = "{min(nodes)}" to the place\'s entry'
+        text = f"camera {camera}: {_listed(nodes)} was invited with --no-cameras; {remedy}"
+        return CounterProblem("not analysed", text, is_fault=True)
     if not owners and (silent := nodes - current.keys()):
         text = f"camera {camera}: no counts from {_listed(silent)} yet; see its log if this lasts"
         return CounterProblem("pending", text)

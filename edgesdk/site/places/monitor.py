@@ -105,15 +105,14 @@ class PlaceMonitor:
         """Returns why the figures cannot be kept up to date; empty if they can."""
         return self._loop.problem
 
-    def remote_cameras(self) -> list[str]:
-        """Returns the cameras whose counts a peer may have."""
-        return sorted(
-            {counter.camera for counter in self.estimator.counters if counter.node != OWN_NODE}
-        )
+    def remote_cameras(self) -> set[tuple[str, str]]:
+        """Returns node and name of the cameras that peers may have. An empty node is any."""
+        counters = self.estimator.counters
+        return {(counter.node, counter.camera) for counter in counters if counter.node != OWN_NODE}
 
-    def take(self, node: str, update: Any) -> None:
+    def take(self, node: str, update: Any, *, is_restricted: bool = False) -> None:
         """Takes an untrusted CounterUpdate from *node*."""
-        self.estimator.take(node, converted(update, CounterUpdate))
+        self.estimator.take(node, converted(update, CounterUpdate), is_restricted=is_restricted)
         self._loop.wake()
 
     def correct(self, correction: Any) -> None:
@@ -145,7 +144,8 @@ class PlaceMonitor:
                 continue
             for name in cameras:
                 nodes.setdefault(name, set()).add(node)
-        return SiteCameras(nodes, connected, removed)
+        restricted = {peer.node_id for peer in self._member.peers() if peer.is_restricted}
+        return SiteCameras(nodes, connected, removed, restricted)
 
     def _step(self) -> None:
         self._expire()

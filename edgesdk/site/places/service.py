@@ -149,16 +149,21 @@ class PlaceService(NodeService):
         return 0
 
     def verbs(self) -> Mapping[str, Verb]:
-        def list_counters(request: tuple[str, Any]) -> object:
+        def list_counters(request: tuple[str, Any], *, is_restricted: bool = False) -> object:
             caller, sender = request
-            return self._running_monitor().estimator.wanted_from(caller, str(sender))
+            estimator = self._running_monitor().estimator
+            return estimator.wanted_from(caller, str(sender), is_restricted=is_restricted)
 
-        def take(caller: str, update: object) -> None:
-            self._running_monitor().take(caller, update)
+        def take(request: tuple[str, Any], *, is_restricted: bool = False) -> None:
+            self._running_monitor().take(*request, is_restricted=is_restricted)
+
+        def for_senders(answer: Callable[..., object], max_bytes: int | None = None) -> Verb:
+            restricted = partial(answer, is_restricted=True)
+            return Verb(answer, True, max_bytes, with_caller=True, restricted_answer=restricted)
 
         return {
-            _WANTED_VERB: Verb(list_counters, for_nodes=True, with_caller=True),
-            **_UPDATE.serve(take, for_nodes=True, max_bytes=_MAX_UPDATE_BYTES),
+            _WANTED_VERB: for_senders(list_counters),
+            _UPDATE.verb: for_senders(take, _MAX_UPDATE_BYTES),
             STATUS_VERB: Verb(partial(self.statuses, ""), for_nodes=True),
         }
 

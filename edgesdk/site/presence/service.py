@@ -53,7 +53,7 @@ class SitePresence(NodeService):
     ) -> None:
         self.on_subscription: Callable[[], None] = lambda: None
         """Is called on the transport's thread when a peer's places need cameras."""
-        self._subscribed: tuple[str, ...] = ()
+        self._subscribed: list[tuple[str, str]] = []  # nodes and cameras
         self._session = 0
         self._agent = agent
         self._member = member
@@ -148,10 +148,11 @@ class SitePresence(NodeService):
         before = self._before_joining.get(name, known)
         return replace(known, cameras=before.cameras, has_stopped=before.has_stopped)
 
-    def subscribe(self, cameras: Iterable[str]) -> None:
-        """Asks the peers that have any of *cameras* to begin to send their counts."""
+    def subscribe(self, cameras: Iterable[tuple[str, str]]) -> None:
+        """Asks the peers that have any of *cameras* to begin to send their counts. Each is a node,
+        which may be empty, and a name. A restricted peer learns only of those with its node."""
         with self._lock:
-            self._subscribed = tuple(cameras)
+            self._subscribed = sorted(cameras)
             self._session = secrets.randbits(32)
         self._loop.wake()
 
@@ -269,7 +270,7 @@ class SitePresence(NodeService):
             is_optional or self._agent.is_managed,
             rules=rules,
             shared=tuple(shared),
-            subscribed=self._subscribed,
+            subscribed=tuple(sorted({camera for _, camera in self._subscribed})),
             session=self._session,
             is_job=self._agent.is_job,
             are_cameras_optional=is_optional,
@@ -291,9 +292,12 @@ class SitePresence(NodeService):
         notified = [one for one in self._notified.entries() if one.subject.startswith(LOSS_PREFIX)]
         stopped = [name for name in self._left_s if self._known[name].has_stopped]
         message = pack_profile(replace(profile, notified=tuple(notified), stopped=tuple(stopped)))
-        bare_message = pack_profile(_for_restricted(profile))
         for peer in peers:
-            data = bare_message if peer.is_restricted else message
+            data = message
+            if peer.is_restricted:
+                own = tuple(camera for node, camera in self._subscribed if node == peer.node_id)
+                bare = _for_restricted(profile)
+                data = pack_profile(replace(bare, subscribed=own, session=profile.session))
             if self._member.transport.send(peer.number, data):
                 self._informed[peer.node_id] = None
 
