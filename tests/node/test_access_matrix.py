@@ -285,4 +285,5 @@ def test_a_restricted_node_feeds_only_the_doors_that_name_it(tmp_path):
         with edge.start_node(parse_config(guest, directory=tmp_path)):
             # Only the board can tell that its camera lacks the line.
             wait_for(lambda: "has no line 'gate'" in faults()["shop"], every=0.5)
-            assert 'add node = "board"' in faults()["hall"]
+            # Its list of cameras is another message, which may arrive before or after that.
+            wait_for(lambda: 'add node = "board"' in faults()["hall"], every=0.5)
