@@ -20,9 +20,11 @@ from edgesdk.history.store.marks import (
     FOREVER_NS,
     MARK_FILE,
     FolderMark,
+    FreeRule,
     RetentionSettings,
     read_mark,
 )
+from edgesdk.support.durations import DiskSpace
 from edgesdk.support.files import write_atomically
 
 log = logging.getLogger(__name__)
@@ -179,9 +181,10 @@ class CameraFolders:
                     if mark.camera not in own_cameras:
                         log.warning("%s is from an earlier installation, and is adopted", other)
                         adopted = adoption.taken_over(mark, self.owner, other)
-                        configured = settings.applied_to(adopted)
                         # A new reserve applies to the old video too, so it waits like any change.
-                        self._save(other, replace(configured, free=mark.free or configured.free))
+                        # The marks of 0.10 do not say what it was, so it may have been none.
+                        free = mark.free or FreeRule(DiskSpace())
+                        self._save(other, replace(settings.applied_to(adopted), free=free))
                 return folder
         return usual_folder
 

@@ -1,5 +1,6 @@
 """One reading of the clock, the free space, a setting or an id deletes nothing for good."""
 
+import json
 import os
 import shutil
 
@@ -8,7 +9,7 @@ import pytest
 from edgesdk.config import parse_config
 from edgesdk.history.node_history import retention_settings
 from edgesdk.history.store import adoption
-from edgesdk.history.store.marks import read_mark
+from edgesdk.history.store.marks import MARK_FILE, read_mark
 from tests.history.stored import DAY, HOUR, NOW, SECOND, StoringNode, store_result, store_video
 
 GB = 10**9
@@ -180,9 +181,15 @@ def test_a_disk_that_reports_freed_space_late_loses_only_what_is_missing(root):
     assert remain(disk.videos) == [False, True, True]
 
 
-def test_a_reserve_that_a_reinstallation_raises_applies_after_a_day(root):
+@pytest.mark.parametrize("release", ["0.10", "0.11"])
+def test_a_reserve_that_a_reinstallation_raises_applies_after_a_day(root, release):
     disk = Disk(root, 46 * GB, 3 * GB)
     start(root, free="1%", disk=disk)
+    if release == "0.10":
+        file = root / "door" / MARK_FILE
+        mark = json.loads(file.read_text())
+        del mark["free"]
+        file.write_text(json.dumps(mark))
     node = start(root, NOW + HOUR, state="new card", free="5%", disk=disk)
     node.sweep(NOW + 2 * HOUR)
     assert all(remain(disk.videos))
