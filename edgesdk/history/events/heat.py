@@ -59,13 +59,13 @@ def heat_of(results: ResultColumns) -> Histograms | None:
 
 def _seen_us(sightings: Sightings, lengths_us: Column) -> Column:
     """Returns for how long each sighting lasts, given the *lengths_us* of the frames. A pause after
-    it counts only if its track is still there afterwards, since frames may have been dropped."""
+    a track's last one counts only for a frame's interval, since frames may have been dropped."""
     seen_us = lengths_us[sightings.frame]
-    before_pause = np.flatnonzero(seen_us > _MAX_UNSEEN_US)
-    if len(before_pause):
-        keys = sightings.track * (len(lengths_us) + 1) + sightings.frame
-        has_left = ~np.isin(keys[before_pause] + 1, keys)
-        seen_us[before_pause[has_left]] = _MAX_UNSEEN_US
+    if (seen_us > _MAX_UNSEEN_US).any():
+        interval_us = lengths_us[lengths_us > 0].min()
+        order = np.lexsort((sightings.frame, sightings.track))
+        last = order[np.append(np.diff(sightings.track[order]) != 0, True)]
+        seen_us[last] = np.minimum(seen_us[last], max(_MAX_UNSEEN_US, interval_us))
     return seen_us
 
 

@@ -72,8 +72,22 @@ def test_a_map_is_incomplete_if_its_hour_is_packed_while_it_is_read(tmp_path, mo
 
 
 def test_an_object_that_has_left_during_dropped_frames_gets_no_time_for_them(tmp_path):
-    store_tracks(tmp_path / "door", [*standing(0, 20, "person"), (START + 50 * SECOND, {2: "car"})])
+    later = [(START + 50 * SECOND + n * SECOND // 5, {}) for n in range(3)]
+    store_tracks(tmp_path / "door", [*standing(0, 20, "person"), *later])
     assert sum(heat(tmp_path).seconds) == 21
+
+
+def test_a_slow_camera_gives_each_sighting_its_whole_interval(tmp_path):
+    tracks = [{1: "person"}, {1: "person"}, {}, {2: "person"}, {}]
+    store_tracks(tmp_path / "door", [(START + 2 * n * SECOND, one) for n, one in enumerate(tracks)])
+    assert sum(heat(tmp_path).seconds) == 6
+
+
+def test_a_missed_detection_behind_a_gate_costs_only_its_own_pause(tmp_path):
+    moving = [(START, {1: "person"}), (START + SECOND // 5, {1: "person"})]
+    still = [(START + 10 * SECOND, {}), *standing(20, 10, "person")]
+    store_tracks(tmp_path / "door", moving + still)
+    assert sum(heat(tmp_path).seconds) == 20
 
 
 def test_a_recent_cache_of_release_0_10_gets_its_heat_in_the_background(tmp_path):
