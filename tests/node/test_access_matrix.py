@@ -270,6 +270,9 @@ def test_a_restricted_node_feeds_only_the_doors_that_name_it(tmp_path):
         places.hall.doors = [{{ camera = "yard", line = "gate" }}]
         {cluster % (port, "a")}"""
     guest = f"""node.state = "board"
+        web.listen = "{HOST}:0"
+        places.own.doors = [{{ camera = "door", line = "gate" }}]
+        places.foreign.doors = [{{ camera = "till", line = "gate", node = "a" }}]
         cameras.door.uri = "synthetic:?width=64&height=64&fps=1"
         cameras.yard.uri = "synthetic:?width=64&height=64&fps=1"
         {cluster % (free_port(), "board")}seeds = ["{HOST}:{port}"]"""
@@ -278,12 +281,14 @@ def test_a_restricted_node_feeds_only_the_doors_that_name_it(tmp_path):
         wanted = request(board, (HOST, port), "places.wanted", "id", timeout=PATIENCE)
         assert [counter[:2] for counter, _ in wanted] == [["board", "door"]]
 
-        def faults():
-            places = httpx.get(f"{node.url}/past/places", timeout=PATIENCE).json()
+        def faults(url=node.url):
+            places = httpx.get(f"{url}/past/places", timeout=PATIENCE).json()
             return {place["name"]: " ".join(place["problems"]) for place in places}
 
-        with edge.start_node(parse_config(guest, directory=tmp_path)):
+        with edge.start_node(parse_config(guest, directory=tmp_path)) as restricted:
             # Only the board can tell that its camera lacks the line.
             wait_for(lambda: "has no line 'gate'" in faults()["shop"], every=0.5)
             # Its list of cameras is another message, which may arrive before or after that.
             wait_for(lambda: 'add node = "board"' in faults()["hall"], every=0.5)
+            assert "--no-cameras" in faults(restricted.url)["foreign"]
+            assert "--no-cameras" not in faults(restricted.url)["own"]

@@ -15,12 +15,14 @@ _MAX_LISTED = 8
 
 class SiteCameras(NamedTuple):
     """Holds the nodes of each known camera, the *connected* ones, including ``OWN_NODE``, those
-    that were *removed* from the cluster, and the *restricted* ones."""
+    that were *removed* from the cluster, and the *restricted* peers. *is_restricted* is about this
+    node."""
 
     nodes: Mapping[str, Collection[str]] = {}
     connected: Collection[str] = (OWN_NODE,)
     removed: Collection[str] = ()
     restricted: Collection[str] = ()
+    is_restricted: bool = False
 
 
 class CounterProblem(NamedTuple):
@@ -105,6 +107,9 @@ def counter_problem(
         remedy = "name its replacement in the place, or take the camera out"
         text = f"camera {camera}: {_listed(removed)} was removed from the cluster; {remedy}"
         return CounterProblem("not analysed", text, is_fault=True)
+    if site.is_restricted and OWN_NODE not in nodes:
+        text = f"camera {camera} is not on this node, which was invited with --no-cameras"
+        return CounterProblem("not analysed", f"{text}; define the place on another", is_fault=True)
     if not nodes:
         return CounterProblem("not analysed", unknown_camera(counter, site), is_fault=True)
     if not owners and (absent := nodes.difference(site.connected)):

@@ -145,7 +145,8 @@ class PlaceMonitor:
             for name in cameras:
                 nodes.setdefault(name, set()).add(node)
         restricted = {peer.node_id for peer in self._member.peers() if peer.is_restricted}
-        return SiteCameras(nodes, connected, removed, restricted)
+        is_restricted = self._member.credentials.is_restricted
+        return SiteCameras(nodes, connected, removed, restricted, is_restricted)
 
     def _step(self) -> None:
         self._expire()
