@@ -167,11 +167,15 @@ def test_a_camera_build_counts_people_with_the_application_of_a_node(camera, bui
         process.kill()
 
 
-@pytest.mark.parametrize("build", ["openssl", *CAMERA_BUILDS])
+@pytest.mark.parametrize("build", CAMERA_BUILDS)
 def test_a_camera_build_sends_its_own_boxes_and_gets_counts(camera, build):
     with camera.start(build, "edge_camera", "-b", camera.porch, "-k", "-i", 0, "-r", 5) as process:
         wait_for(lambda: "everywhere.now=1" in process.stdout.readline(), every=0)
         process.kill()
+
+
+def test_own_boxes_get_counts_under_the_sanitizers(camera):
+    test_a_camera_build_sends_its_own_boxes_and_gets_counts(camera, "openssl")
 
 
 @pytest.mark.parametrize("regions", ["tiles", "1500,700,300,300"])
