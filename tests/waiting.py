@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TypeVar
+
+import psutil
 
 PATIENCE = 120.0
 """Seconds after which an event counts as one that never comes."""
@@ -59,3 +62,14 @@ def worker_pid(supervisor, camera):
     """Returns the pid of a capture worker. Frames may precede it, and a signal to the 0 that stands
     for it until then would end the whole test run."""
     return wait_for(lambda: supervisor.status(camera).pid, "the worker's pid")
+
+
+def children_running(text, parent=None):
+    """Returns the children of the pid *parent*, or of this process, whose command contains *text*.
+    A child may end at any moment, also while it is inspected."""
+    found = []
+    for child in psutil.Process(parent).children():
+        with suppress(psutil.NoSuchProcess):
+            if text in " ".join(child.cmdline()):
+                found.append(child)
+    return found

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import signal
@@ -19,7 +18,7 @@ from edgesdk.cli.demo import demo_lines
 from edgesdk.node.demo.report import fresh_results
 from edgesdk.node.demo.scenes import SCENES
 from edgesdk.node.demo.summary import DemoSummary
-from tests.waiting import wait_for
+from tests.waiting import children_running, wait_for
 
 NO_NETWORK = 6
 PATIENCE_S = 300.0
@@ -60,11 +59,7 @@ def ended(folder: Path) -> dict[str, Any]:
     process = start_demo(folder, 12)
 
     def hall() -> psutil.Process | None:
-        with contextlib.suppress(psutil.Error):  # it has just died
-            for child in psutil.Process(process.pid).children():
-                if "/hall/" in " ".join(child.cmdline()):
-                    return child
-        return None
+        return next(iter(children_running("/hall/", process.pid)), None)
 
     def has_played(half: int) -> bool:
         """Whether the crossing has a result in half 1 or 2. Incarnation 1 is the warm-up."""

@@ -11,11 +11,10 @@ import sys
 
 import av
 import httpx
-import psutil
 import pytest
 
 from edgesdk.errors import NetworkUnavailable
-from tests.waiting import PATIENCE, wait_for
+from tests.waiting import PATIENCE, children_running, wait_for
 
 
 @pytest.mark.timeout(900)
@@ -57,8 +56,7 @@ def test_the_tour_fails_over_offloads_and_leaves_only_its_video(tmp_path):
 
         assert wait_for(flows, "the flow on the page Cluster", every=1) == [("first", "second")]
 
-        children = psutil.Process(tour.pid).children()
-        agents = [child for child in children if "agent" in child.cmdline()]
+        agents = children_running(" agent ", tour.pid)
         sockets = [sock for agent in agents for sock in agent.net_connections("tcp")]
         assert {sock.laddr.ip for sock in sockets} == {"127.0.0.1"}
     finally:

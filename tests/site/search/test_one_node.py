@@ -6,7 +6,6 @@ import subprocess
 import sys
 from datetime import datetime
 
-import psutil
 import pytest
 
 import edgesdk as edge
@@ -19,7 +18,7 @@ from edgesdk.site.search.holders import ModelHolders
 from tests.history.scenes import seen, store_tracks
 from tests.history.stored import SECOND
 from tests.site.search.sites import camera_table, history_table, minutes, store_object
-from tests.waiting import PATIENCE, wait_for
+from tests.waiting import PATIENCE, children_running, wait_for
 
 CAMERAS = camera_table("door", 'place = "front"') + camera_table("yard")
 
@@ -149,9 +148,7 @@ def test_a_full_disk_is_reported_and_the_answer_counts_what_waits(stored, monkey
 @pytest.mark.slow
 def test_a_reload_turns_it_on_for_one_camera_and_the_model_is_unloaded_later(stored):
     def model_processes():
-        children = psutil.Process().children()
-        running = [child for child in children if child.status() != psutil.STATUS_ZOMBIE]
-        return [child for child in running if "siglip" in " ".join(child.cmdline())]
+        return children_running("siglip")
 
     tables = history_table("a", search=False) + camera_table("yard")
     stored.write("a", tables + camera_table("door"), holds_model=True)
