@@ -30,6 +30,8 @@ COLUMNS = 64
 ROWS = 36
 _TICKS_PER_S = 100
 _MAX_UNSEEN_US = SECOND_US
+_MAX_MISSED_FRAMES = 10
+_FRAMES_BEFORE = np.arange(1, 4)  # their median interval ignores one short or long one
 
 
 def heat_of(results: ResultColumns) -> Histograms | None:
@@ -59,13 +61,17 @@ def heat_of(results: ResultColumns) -> Histograms | None:
 
 def _seen_us(sightings: Sightings, lengths_us: Column) -> Column:
     """Returns for how long each sighting lasts, given the *lengths_us* of the frames. A pause after
-    a track's last one counts only for a frame's interval, since frames may have been dropped."""
+    a track's last one counts only as long as the frames before, since some may be missing."""
     seen_us = lengths_us[sightings.frame]
     if (seen_us > _MAX_UNSEEN_US).any():
-        interval_us = lengths_us[lengths_us > 0].min()
         order = np.lexsort((sightings.frame, sightings.track))
-        last = order[np.append(np.diff(sightings.track[order]) != 0, True)]
-        seen_us[last] = np.minimum(seen_us[last], max(_MAX_UNSEEN_US, interval_us))
+        is_other_track = np.diff(sightings.track[order]) != 0
+        is_much_later = np.diff(sightings.frame[order]) > _MAX_MISSED_FRAMES  # ids are used again
+        last = order[np.append(is_other_track | is_much_later, True)]
+
+        earlier = (sightings.frame[last, None] - _FRAMES_BEFORE).clip(0)
+        usual_us = np.median(lengths_us[earlier], axis=1)
+        seen_us[last] = np.minimum(seen_us[last], usual_us.clip(_MAX_UNSEEN_US))
     return seen_us
 
 

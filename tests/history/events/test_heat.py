@@ -71,16 +71,32 @@ def test_a_map_is_incomplete_if_its_hour_is_packed_while_it_is_read(tmp_path, mo
     assert sum(heat(tmp_path).seconds) == 60
 
 
-def test_an_object_that_has_left_during_dropped_frames_gets_no_time_for_them(tmp_path):
+@pytest.mark.parametrize("interval_s", [1, 10])
+def test_an_object_that_has_left_during_dropped_frames_gets_no_time_for_them(tmp_path, interval_s):
+    seen = [(START + n * SECOND, {1: "person"}) for n in range(0, 21, interval_s)]
     later = [(START + 50 * SECOND + n * SECOND // 5, {}) for n in range(3)]
-    store_tracks(tmp_path / "door", [*standing(0, 20, "person"), *later])
-    assert sum(heat(tmp_path).seconds) == 21
+    store_tracks(tmp_path / "door", seen + later)
+    assert sum(heat(tmp_path).seconds) == 20 + interval_s
 
 
 def test_a_slow_camera_gives_each_sighting_its_whole_interval(tmp_path):
     tracks = [{1: "person"}, {1: "person"}, {}, {2: "person"}, {}]
     store_tracks(tmp_path / "door", [(START + 2 * n * SECOND, one) for n, one in enumerate(tracks)])
     assert sum(heat(tmp_path).seconds) == 6
+
+
+def test_the_short_first_interval_of_a_slow_camera_shortens_no_later_one(tmp_path):
+    tracks = [{}, {}, {}, {1: "person"}, {}]
+    frames = [(START + (1 + 5 * n) * SECOND, one) for n, one in enumerate(tracks)]
+    store_tracks(tmp_path / "door", [(START, {}), *frames])
+    assert sum(heat(tmp_path).seconds) == 5
+
+
+def test_dropped_frames_do_not_count_for_a_track_whose_id_is_used_again(tmp_path):
+    tracks = [{1: "person"}] * 5 + [{}] * 20 + [{1: "person"}] * 5 + [{}]
+    times = [START + n * SECOND // 5 + (n >= 5) * 30 * SECOND for n in range(len(tracks))]
+    store_tracks(tmp_path / "door", list(zip(times, tracks, strict=True)))
+    assert sum(heat(tmp_path).seconds) == pytest.approx(0.8 + 1 + 1)
 
 
 def test_a_missed_detection_behind_a_gate_costs_only_its_own_pause(tmp_path):
