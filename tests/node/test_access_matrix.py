@@ -272,6 +272,7 @@ def test_a_restricted_node_feeds_only_the_doors_that_name_it(tmp_path):
     guest = f"""node.state = "board"
         web.listen = "{HOST}:0"
         places.own.doors = [{{ camera = "door", line = "gate" }}]
+        places.mistyped.doors = [{{ camera = "dor", line = "gate" }}]
         places.foreign.doors = [{{ camera = "till", line = "gate", node = "a" }}]
         cameras.door.uri = "synthetic:?width=64&height=64&fps=1"
         cameras.yard.uri = "synthetic:?width=64&height=64&fps=1"
@@ -292,3 +293,4 @@ def test_a_restricted_node_feeds_only_the_doors_that_name_it(tmp_path):
             wait_for(lambda: 'add node = "board"' in faults()["hall"], every=0.5)
             assert "--no-cameras" in faults(restricted.url)["foreign"]
             assert "--no-cameras" not in faults(restricted.url)["own"]
+            assert "did you mean 'door'?" in faults(restricted.url)["mistyped"]

@@ -108,8 +108,10 @@ def counter_problem(
         text = f"camera {camera}: {_listed(removed)} was removed from the cluster; {remedy}"
         return CounterProblem("not analysed", text, is_fault=True)
     if site.is_restricted and OWN_NODE not in nodes:
-        text = f"camera {camera} is not on this node, which was invited with --no-cameras"
-        return CounterProblem("not analysed", f"{text}; define the place on another", is_fault=True)
+        text = f"camera {camera} is on {_listed(nodes)}" if nodes else unknown_camera(counter, site)
+        remedy = "so a place with a peer's camera must be defined on another node"
+        text += f" (this node was invited with --no-cameras, {remedy})"
+        return CounterProblem("not analysed", text, is_fault=True)
     if not nodes:
         return CounterProblem("not analysed", unknown_camera(counter, site), is_fault=True)
     if not owners and (absent := nodes.difference(site.connected)):
