@@ -72,10 +72,16 @@ class StoringNode:
     ) -> None:
         devices = dict.fromkeys(keep_ns, device)
         settings = RetentionSettings(keep_ns, results_ns, free and parse_space(free), {}, devices)
+        space = {"disk_space": disk} if disk else {}
         self.folders = CameraFolders(
-            root, owner_id(state), node or state.name, settings, is_on_share=lambda: is_on_share
+            root,
+            owner_id(state),
+            node or state.name,
+            settings,
+            is_on_share=lambda: is_on_share,
+            **space,
         )
-        self.housekeeper = Housekeeper(self.folders, state, *([disk] if disk else []))
+        self.housekeeper = Housekeeper(self.folders, state, **space)
 
     def sweep(self, now_ns: int, clock_error_ns: int = 0) -> None:
         self.housekeeper.observe_clock(now_ns + clock_error_ns, now_ns)

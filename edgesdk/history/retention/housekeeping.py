@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -32,7 +31,7 @@ from edgesdk.history.retention.search_vectors import delete_vectors_without_vide
 from edgesdk.history.store.archive import Archive, Hour
 from edgesdk.history.store.hour_files import clean_up_hour, delete_files, hour_files
 from edgesdk.history.store.marks import MARK_FILE, FolderMark
-from edgesdk.history.store.ownership import CameraFolders
+from edgesdk.history.store.ownership import CameraFolders, free_and_total_bytes
 from edgesdk.support.durations import format_period, format_size
 from edgesdk.support.files import write_atomically
 from edgesdk.support.locks import locked_folder
@@ -47,11 +46,6 @@ _CLOCK_FILE = "history-clock.json"
 _START_BYTES = 8 << 20
 # A video that has not grown for this long is no longer written.
 _CLOSED_S = 15.0
-
-
-def _disk_space(folder: Path) -> tuple[int, int]:
-    usage = shutil.disk_usage(folder)
-    return usage.free, usage.total
 
 
 class Housekeeper:
@@ -71,7 +65,7 @@ class Housekeeper:
         self,
         folders: CameraFolders,
         state: Path,
-        disk_space: Callable[[Path], tuple[int, int]] = _disk_space,
+        disk_space: Callable[[Path], tuple[int, int]] = free_and_total_bytes,
     ) -> None:
         self.has_room = True
         self.problems = OpenProblems(log)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import secrets
+import shutil
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -55,6 +56,11 @@ def owner_id(state: Path, proposed: str = "") -> str:
     return read_owner_id(state)
 
 
+def free_and_total_bytes(folder: Path) -> tuple[int, int]:
+    usage = shutil.disk_usage(folder)
+    return usage.free, usage.total
+
+
 class CameraFolders:
     """Finds and marks the folders under *root* that the node *owner*, named *node*, writes to.
 
@@ -63,7 +69,8 @@ class CameraFolders:
     :meth:`claimed_folder` wait for the disk, and raise OSError where it cannot be read.
     ``settings`` may be replaced at any time. No mark is written unless ``is_owner_stored``: the
     next process would have another id. *check_disk* raises OSError while nothing may be written.
-    *is_on_share* returns whether *root* is on a network share.
+    *is_on_share* returns whether *root* is on a network share, and *disk_space* the free and the
+    total bytes of a folder's disk.
     """
 
     def __init__(
@@ -74,6 +81,7 @@ class CameraFolders:
         settings: RetentionSettings,
         check_disk: Callable[[], None] = lambda: None,
         is_on_share: Callable[[], bool] = lambda: False,
+        disk_space: Callable[[Path], tuple[int, int]] = free_and_total_bytes,
     ) -> None:
         self.root = root
         self.owner = owner
@@ -82,6 +90,7 @@ class CameraFolders:
         self._node = node
         self._check_disk = check_disk
         self._is_on_share = is_on_share
+        self._disk_space = disk_space
         self._lock = threading.RLock()
         self._folders: dict[str, Path] = {}
         # A mark cannot be written to a full disk, which must not stop the free rule from freeing
@@ -182,8 +191,8 @@ class CameraFolders:
                         log.warning("%s is from an earlier installation, and is adopted", other)
                         adopted = adoption.taken_over(mark, self.owner, other)
                         # A new reserve applies to the old video too, so it waits like any change.
-                        # The marks of 0.10 do not say what it was, so it may have been none.
-                        free = mark.free or FreeRule(DiskSpace())
+                        # The marks of 0.10 do not say what it was, so it keeps what is free now.
+                        free = mark.free or FreeRule(DiskSpace(size=self._disk_space(other)[0]))
                         self._save(other, replace(settings.applied_to(adopted), free=free))
                 return folder
         return usual_folder

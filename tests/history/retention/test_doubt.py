@@ -181,15 +181,30 @@ def test_a_disk_that_reports_freed_space_late_loses_only_what_is_missing(root):
     assert remain(disk.videos) == [False, True, True]
 
 
+def mark_as_0_10(folder):
+    mark = json.loads((folder / MARK_FILE).read_text())
+    del mark["free"]
+    (folder / MARK_FILE).write_text(json.dumps(mark))
+
+
+def test_an_adopted_history_of_0_10_keeps_the_reserve_that_its_disk_has(root):
+    disk = Disk(root, 51 * GB, 3 * GB)
+    start(root, free="5%", disk=disk)
+    mark_as_0_10(root / "door")
+    node = start(root, NOW + HOUR, state="new card", free="5%", disk=disk)
+
+    disk.free_bytes = 49 * GB
+    node.sweep(NOW + 2 * HOUR)
+    node.sweep(NOW + 3 * HOUR)
+    assert remain(disk.videos) == [False, True, True]
+
+
 @pytest.mark.parametrize("release", ["0.10", "0.11"])
 def test_a_reserve_that_a_reinstallation_raises_applies_after_a_day(root, release):
     disk = Disk(root, 46 * GB, 3 * GB)
     start(root, free="1%", disk=disk)
     if release == "0.10":
-        file = root / "door" / MARK_FILE
-        mark = json.loads(file.read_text())
-        del mark["free"]
-        file.write_text(json.dumps(mark))
+        mark_as_0_10(root / "door")
     node = start(root, NOW + HOUR, state="new card", free="5%", disk=disk)
     node.sweep(NOW + 2 * HOUR)
     assert all(remain(disk.videos))
