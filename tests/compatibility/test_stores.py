@@ -6,7 +6,6 @@ the archive records.
 
 import functools
 import hashlib
-import itertools
 import json
 import os
 import sqlite3
@@ -26,8 +25,12 @@ import pytest
 from cryptography import x509
 
 from edgesdk import load_application
+from edgesdk.capture import parse_source
+from edgesdk.capture.network.moved_cameras import MovedCameras
+from edgesdk.capture.network.trust import CameraTrust, with_trust_file
 from edgesdk.capture.readers.geometry import recorded_rotation
 from edgesdk.capture.recording.mounts import MountGuard
+from edgesdk.capture.v4l2.ports import CameraPort
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials, subject_of
 from edgesdk.cluster.roster import Roster
@@ -39,6 +42,7 @@ from edgesdk.fleet.control.handovers import HandoverJournal
 from edgesdk.fleet.portal.server import run_portal
 from edgesdk.fleet.providers.kubernetes.pod_authority import PodAuthority
 from edgesdk.graph import compile_applications
+from edgesdk.history.audit.tally import TallyStore
 from edgesdk.history.corrections.marks import event_id, mark_id, marks_of
 from edgesdk.history.corrections.report import read_report
 from edgesdk.history.corrections.updates import confirm_update, undo_update
@@ -80,6 +84,7 @@ from edgesdk.site.edits.node_lists import spares_of
 from edgesdk.site.presence.register import NodeRegister
 from edgesdk.site.sharing.owner_log import OwnerLog
 from edgesdk.support.durations import DiskSpace
+from edgesdk.support.time_units import HOUR
 from tests.conftest import records_of
 from tests.waiting import PATIENCE
 
@@ -110,6 +115,10 @@ since_88d0594e = except_releases(
 )
 since_864fb3d2 = except_releases(
     "9540f5f", "7956fbe8", "c324fc69", "0cce74c7", "0169e1ae", "a9a91872", "55d0af1f", "88d0594e"
+)
+since_e86a0c78 = except_releases(
+    *("9540f5f", "7956fbe8", "c324fc69", "0cce74c7", "0169e1ae", "a9a91872", "55d0af1f"),
+    *("88d0594e", "864fb3d2"),
 )
 
 
@@ -516,8 +525,10 @@ def test_web_accounts_keep_the_right_to_edit(written) -> None:
 def test_copied_counts_and_forgotten_spans(written) -> None:
     was = written["copied_counts"]
     copies = {hour: msgspec.to_builtins(read_copies(hour)) for hour in was["hours"]}
-    for *_, log in itertools.chain(*copies.values()):
-        assert log.pop() == []  # the values, which those releases did not measure
+    for hour, copies_before in was["hours"].items():
+        for (*_, log), (*_, log_before) in zip(copies[hour], copies_before, strict=True):
+            if len(log) > len(log_before):
+                assert log.pop() == []  # the values, which releases up to 0.10 did not measure
     assert_whole(copies, was["hours"])
     assert_whole(read_sharing(Path("shared/standby/history/door")), was["sharing"])
 
@@ -593,7 +604,10 @@ def test_learned_updates_keep_their_examples_and_revisions(written) -> None:
 def test_a_waiting_update_keeps_its_report_and_can_be_confirmed_and_undone(written) -> None:
     was = written["corrections"]
     state = Path("yard/state")
-    assert_whole(read_report(state, "yard"), was["report"])
+    report = read_report(state, "yard")
+    if "learned_from" in was["report"]:
+        assert report.learned_from == set(was["report"].pop("learned_from"))  # it has no order
+    assert_whole(report, was["report"])
 
     def digests() -> list[str]:
         (model,) = read_heads(state, "yard").values()
@@ -702,3 +716,41 @@ def test_results_that_wait_for_the_history(written) -> None:
     assert restore_backlog(Path("backlog.json"), outbox)
     entries = [[one.id, one.route, json.loads(one.payload)] for one in outbox.peek(100, 1 << 20)]
     assert_whole(entries, written["backlog"]["entries"])
+
+
+@since_e86a0c78
+def test_a_camera_keeps_its_login_scheme_and_its_key(written) -> None:
+    was = written["camera_logins"]
+    trust = CameraTrust(with_trust_file(parse_source(was["uri"]), Path("state")).trust_file)
+    assert not trust.allows_basic
+    for certificate, is_new in ("other", True), ("pinned", False):
+        trust.note_certificate(bytes.fromhex(was[certificate]), "")
+        assert trust.has_new_key == is_new
+
+
+@since_e86a0c78
+def test_a_camera_stays_away_from_an_address_that_another_has(written) -> None:
+    was = written["taken_address"]
+    source = with_trust_file(parse_source(was["uri"]), Path("state"))
+    assert MovedCameras().locate(msgspec.structs.replace(source, onvif_id=was["onvif_id"])) is None
+
+
+@since_e86a0c78
+def test_a_usb_camera_keeps_its_port(written) -> None:
+    was = written["usb_port"]
+    source = msgspec.structs.replace(parse_source(f"v4l2:{was['device']}"), trust_file=was["file"])
+    port = CameraPort("door", source)
+    assert (port.present_source().location, port.identity) == (was["link"], was["identity"])
+
+
+@since_e86a0c78
+def test_tallies(written) -> None:
+    assert_whole(TallyStore(Path("state/tallies")).read("first"), written["tallies"]["first"])
+
+
+@since_e86a0c78
+def test_data_with_a_wrong_date_keeps_its_age(written) -> None:
+    folders = CameraFolders(Path("history"), "owner", "cam1", NO_RETENTION)
+    clock = Housekeeper(folders, Path("board"))._clock
+    ages = written["late_clock"]["ages"]
+    assert_whole([[at, clock.age_ns(at, at + HOUR)] for at, _ in ages], ages)

@@ -1,6 +1,6 @@
 """Has the installed edgesdk write one small store of each kind, and packs them.
 
-Run it with the Python of an installation of the release, ``864fb3d2`` or later, with its
+Run it with the Python of an installation of the release, ``e86a0c78`` or later, with its
 ``test`` extra::
 
     VENV/bin/python tests/compatibility/write_stores.py tests/compatibility/stores/RELEASE.tar.gz
@@ -29,14 +29,21 @@ from contextlib import closing
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import av
 import httpx
 import msgspec
 import numpy as np
+from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.x509 import load_pem_x509_certificates
 
 from edgesdk import load_application, start_node
+from edgesdk.capture import parse_source
+from edgesdk.capture.network.moved_cameras import MovedCameras
+from edgesdk.capture.network.trust import trust_of, with_trust_file
 from edgesdk.capture.recording.mounts import MountedFolder, MountGuard
+from edgesdk.capture.v4l2 import ports
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.roster import Roster
@@ -60,6 +67,7 @@ from edgesdk.fleet.providers.kubernetes.pod_authority import PodAuthority
 from edgesdk.graph import compile_applications
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.ladders import Ladder, MeasuredRung, SceneSummary
+from edgesdk.history.audit.tally import CrossingTally, TallyStore, TrueCrossing
 from edgesdk.history.corrections.marks import event_id, mark_id, marks_of
 from edgesdk.history.corrections.report import read_report
 from edgesdk.history.counts.copies import mark_as_shared, note_forgotten, read_copies, read_sharing
@@ -101,6 +109,7 @@ from edgesdk.site.presence.register import NodeRegister
 from edgesdk.site.sharing.owner_log import OwnerLog
 from edgesdk.support.durations import DiskSpace
 from edgesdk.support.listen import free_port
+from edgesdk.support.time_units import DAY, HOUR
 
 # Last, so that edgesdk is the installed one.
 sys.path.append(str(Path(__file__).resolve().parents[2]))
@@ -907,6 +916,66 @@ def backlog() -> dict[str, Any]:
     return {"entries": [[record["id"], route, record] for record in records]}
 
 
+def camera_logins() -> dict[str, Any]:
+    """A camera that has used Digest, and whose TLS key is that of the standby's certificate."""
+    uri = "rtsps://ann:word@camera.invalid/main"
+    pem = Path("shared/authority/standby.bundle").read_bytes()
+    pinned, other = (one.public_bytes(Encoding.DER) for one in load_pem_x509_certificates(pem)[:2])
+    trust = trust_of(with_trust_file(parse_source(uri), Path("state")))
+    trust.note_certificate(pinned, "")
+    trust.note_digest(is_accepted=True)
+    return {"uri": uri, "pinned": pinned.hex(), "other": other.hex()}
+
+
+def taken_address() -> dict[str, Any]:
+    """A camera whose address another has. Nothing connects to it."""
+    uri = "rtsp://192.0.2.7/main"
+    source = with_trust_file(parse_source(uri), Path("state"))
+    source = msgspec.structs.replace(source, onvif_id="door")
+    moved = MovedCameras()
+    moved.locate(source)
+    (check,) = moved._checks.values()
+    check.wrong_id = "yard"
+    assert moved.locate(source) is None
+    return {"uri": uri, "onvif_id": source.onvif_id}
+
+
+def usb_port() -> dict[str, Any]:
+    """A USB camera's port and identity, from a mock of udev's links."""
+    device, file = "/dev/video63", "state/cameras/door.port.json"
+    link = "/dev/v4l/by-path/pci-0000:00:14.0-usb-0:2:1.0-video-index0"
+    identity = "/dev/v4l/by-id/usb-Acme_Webcam_1234-video-index0"
+    source = msgspec.structs.replace(parse_source(f"v4l2:{device}"), trust_file=file)
+    with (
+        mock.patch.object(ports, "usb_links", return_value={device: link}),
+        mock.patch.object(ports, "_identities", return_value={link: identity}),
+    ):
+        assert ports.CameraPort("door", source).locate().location == link
+    return {"device": device, "file": file, "link": link, "identity": identity}
+
+
+def tallies() -> dict[str, Any]:
+    crossings = [TrueCrossing(1500, "Süd gate", "in", "person")]
+    tally = CrossingTally(
+        camera="door", lines=["Süd gate"], watched=[(1000, 9000)], crossings=crossings
+    )
+    return {"first": TallyStore(Path("state/tallies")).save("first", tally)}
+
+
+def late_clock() -> dict[str, Any]:
+    """A board whose clock was ten days behind for its first two hours, and has run for three days
+    since. It gives the ages of an hour with a wrong date, and of one with a right date."""
+    Path("board").mkdir()
+    housekeeper = Housekeeper(
+        CameraFolders(Path("history"), "", "cam1", NO_RETENTION), Path("board")
+    )
+    for hour in range(75):
+        error_ns = -10 * DAY if hour <= 2 else 0
+        housekeeper.observe_clock(10**18 + hour * HOUR + error_ns, hour * HOUR)
+    begins = (10**18 - 10 * DAY, 10**18 + 5 * HOUR)
+    return {"ages": [[at, housekeeper._clock.age_ns(at, at + HOUR)] for at in begins]}
+
+
 def pack(archive: Path, forbidden: list[str]) -> None:
     def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
         # A job's process.json has the boot id of this machine.
@@ -927,7 +996,7 @@ def pack(archive: Path, forbidden: list[str]) -> None:
         *("shared/editor/state/places.sqlite", "shared/editor/state/history-owner", "place.toml"),
         *map(str, Path("shared/editor/state").glob("presence-*.json")),
         *("lists", "lists.toml", "former-doors.sqlite", "moved.toml"),
-        *("firmware", "mounted", "backlog.json"),
+        *("firmware", "mounted", "backlog.json", "board"),
     )
     with tarfile.open(archive, "w:gz") as out:
         for name in (*stores, "applications.py", "cells.onnx", "cells.toml", "expected.json"):
@@ -944,7 +1013,8 @@ def main(archive: Path) -> None:
             programs, roster, shared_cameras, copied_counts, takeover, problems, silences,
             web_accounts, home_assistant, kubernetes, portal, renamed_camera, notifications,
             recordings, corrections, model_list, places, presence, chosen_lists, former_doors,
-            small_frames, search_vectors, mount, backlog,
+            small_frames, search_vectors, mount, backlog, camera_logins, taken_address, usb_port,
+            tallies, late_clock,
         )  # fmt: skip
         expected = {part.__name__: part() for part in parts}
         Path("expected.json").write_bytes(msgspec.json.encode(expected))
