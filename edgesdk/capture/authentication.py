@@ -22,6 +22,7 @@ from edgesdk.support.redaction import split_url
 __all__ = ["CameraLogin", "RtspLogin", "challenges", "needs_login"]
 
 _CHALLENGE_HEADER = re.compile(rb"(?im)^www-authenticate:")
+_SEQUENCE_HEADER = re.compile(rb"(?im)^(cseq[ \t]*:[ \t]*)(\d{1,9})")
 _MAX_HEADER_BYTES = 1 << 16
 _RTSP_PORT = 554
 _RTSPS_PORT = 322
@@ -33,15 +34,15 @@ class CameraLogin(httpx.Auth):
     """Logs in with Digest, and tolerates malformed challenges.
 
     Sends Basic credentials preemptively if :attr:`uses_basic` is set, unless *trust* forbids it. It
-    informs *trust* of the scheme in use.
+    informs *trust* of the scheme in use. *user* and *password* may have escaped surrogates for
+    bytes that are not UTF-8.
     """
 
     def __init__(self, user: str, password: str, trust: CameraTrust | None = None) -> None:
         self._trust = trust
-        self._basic = httpx.BasicAuth(user, password)
-        self._user, self._password = (
-            text.encode().decode(BYTE_ENCODING) for text in (user, password)
-        )
+        login = [text.encode(errors="surrogateescape") for text in (user, password)]
+        self._basic = httpx.BasicAuth(*login)
+        self._user, self._password = (data.decode(BYTE_ENCODING) for data in login)
         self._challenge: DigestChallenge | None = None
         self.uses_basic = False
 
@@ -75,12 +76,19 @@ class CameraLogin(httpx.Auth):
             if "stale=true" not in challenges(response).lower():
                 return
 
+    def follow_nonce(self, response: httpx.Response) -> None:
+        """Uses the nonce that *response* names for the next request, if it names one."""
+        if self._challenge is not None:
+            self._challenge.follow(response.headers.get("authentication-info", ""))
+
     def _with_digest(self, request: httpx.Request) -> httpx.Request:
         """Returns *request* with an answer to the last challenge, if there was one."""
         if self._challenge is not None:
             uri = request.url.raw_path.decode(BYTE_ENCODING)
-            answer = self._challenge.answer(self._user, self._password, request.method, uri)
-            request.headers["Authorization"] = answer
+            is_rtsp = isinstance(request.url, _RtspUrl)
+            request.headers["Authorization"] = self._challenge.answer(
+                self._user, self._password, request.method, uri, is_rtsp=is_rtsp
+            )
         return request
 
 
@@ -99,10 +107,13 @@ def challenges(response: httpx.Response) -> str:
 class RtspLogin(threading.Thread):
     """A single-connection proxy that authenticates FFmpeg's requests to an RTSP camera.
 
-    FFmpeg supports only MD5 for Digest, and answers any Basic challenge, so it never gets the
-    password. FFmpeg opens :attr:`location`. The thread exits with the connection, or if none
-    arrives in time. With *basic*, Basic credentials are sent preemptively, if *trust* allows them.
-    With *verify*, the certificate of an ``rtsps`` camera is verified.
+    FFmpeg answers any Basic challenge, and its older versions support only MD5 for Digest, so it
+    never gets the password. The camera still receives what FFmpeg itself would send;
+    ``tests/capture/test_login_beside_ffmpeg.py`` compares the two, and lists the differences.
+
+    FFmpeg opens :attr:`location`. The thread exits with the connection, or if none arrives in time.
+    With *basic*, Basic credentials are sent preemptively, if *trust* allows them. With *verify*,
+    the certificate of an ``rtsps`` camera is verified.
 
     Raises:
         OSError: the connection to the camera failed.
@@ -120,19 +131,23 @@ class RtspLogin(threading.Thread):
         super().__init__(name="rtsp-login", daemon=True)
         parts = split_url(url)
         is_secure = parts.scheme == "rtsps"
+        host = parts.hostname or ""
+        port = parts.port or (_RTSPS_PORT if is_secure else _RTSP_PORT)
         host_and_port = parts.netloc.rpartition("@")[2]
+        if parts.port is None:  # FFmpeg always names it
+            host_and_port = f"{host_and_port.removesuffix(':')}:{port}"
         self._camera_url = f"{parts.scheme}://{host_and_port}".encode()
 
-        self._login = CameraLogin(
-            unquote(parts.username or ""), unquote(parts.password or ""), trust
-        )
+        user = unquote(parts.username or "", errors="surrogateescape")
+        password = unquote(parts.password or "", errors="surrogateescape")
+        self._login = CameraLogin(user, password, trust)
         self._login.uses_basic = basic
         self.has_login = bool(parts.username or parts.password)
         self._auth_flow: Generator[httpx.Request, httpx.Response, None] | None = None
         self._last_request = b""
+        self._repeated = 0  # requests, by which the camera's CSeq is ahead of FFmpeg's
 
-        default_port = _RTSPS_PORT if is_secure else _RTSP_PORT
-        self._camera = self._connect((parts.hostname or "", parts.port or default_port), timeout)
+        self._camera = self._connect((host, port), timeout)
         self._camera.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._camera_address: str = self._camera.getpeername()[0]
         if is_secure:
@@ -181,8 +196,9 @@ class RtspLogin(threading.Thread):
 
     def _forward_requests(self, ffmpeg: socket.socket) -> None:
         for message in _messages(ffmpeg.makefile("rb")):
-            is_packet = message.startswith(_PACKET_MARK)
-            self._camera.sendall(message if is_packet else self._rewrite_request(message))
+            # FFmpeg also sends reports, and responds to the camera's own requests.
+            is_request = not self._last_request or not message.startswith((_PACKET_MARK, b"RTSP/"))
+            self._camera.sendall(self._rewrite_request(message) if is_request else message)
 
     def _rewrite_request(self, message: bytes) -> bytes:
         """Returns a request of FFmpeg's with the camera's address and the credentials."""
@@ -199,13 +215,13 @@ class RtspLogin(threading.Thread):
         return self._with_authorization(next(self._auth_flow))
 
     def _with_authorization(self, request: httpx.Request) -> bytes:
-        """Returns the last RTSP request with the Authorization header of *request*, if any."""
-        authorization = request.headers.get("Authorization")
-        request_line, headers_and_body = self._last_request.split(b"\r\n", 1)
-        if not authorization:
-            return self._last_request
-        header = f"Authorization: {authorization}".encode(BYTE_ENCODING)
-        return b"\r\n".join([request_line, header, headers_and_body])
+        """Returns the last RTSP request with the camera's next CSeq, and with the Authorization
+        header of *request*, if any."""
+        head, separator, body = self._last_request.partition(b"\r\n\r\n")
+        head = _renumbered(head, self._repeated)
+        if authorization := request.headers.get("Authorization"):
+            head += f"\r\nAuthorization: {authorization}".encode(BYTE_ENCODING)
+        return head + separator + body
 
     def _forward_responses(self, ffmpeg: socket.socket) -> None:
         """Forwards the camera's data, except for challenges that this proxy can answer."""
@@ -217,11 +233,14 @@ class RtspLogin(threading.Thread):
 
                 response = self._filter_response(message)
                 retry = self._retry_request(response)
-                if retry is None:
-                    # A challenge would make FFmpeg repeat a wrong password, which cameras count.
-                    ffmpeg.sendall(_CHALLENGE_HEADER.sub(b"X-Challenge:", response))
-                else:
+                if retry is not None:
                     self._camera.sendall(retry)
+                    continue
+
+                if response.lstrip().startswith(b"RTSP/"):  # its requests have their own numbers
+                    response = _renumbered(response, -self._repeated)
+                # A challenge would make FFmpeg repeat a wrong password, which cameras count.
+                ffmpeg.sendall(_CHALLENGE_HEADER.sub(b"X-Challenge:", response))
 
         with contextlib.suppress(OSError):
             ffmpeg.shutdown(socket.SHUT_RDWR)
@@ -239,15 +258,28 @@ class RtspLogin(threading.Thread):
             name, _, value = line.partition(":")
             headers.append((name.strip(), value.strip()))
         response = httpx.Response(int(status[1]), headers=httpx.Headers(headers, BYTE_ENCODING))
+        self._login.follow_nonce(response)
         with contextlib.suppress(StopIteration):
-            return self._with_authorization(self._auth_flow.send(response))
+            request = self._auth_flow.send(response)
+            self._repeated += 1
+            return self._with_authorization(request)
 
         # Digest has failed. Try Basic once, if the camera offers it.
         offers_basic = response.status_code == 401 and "basic" in challenges(response).lower()
         if self._login.uses_basic or not offers_basic or not self._login.allows_basic:
             return None
         self._login.uses_basic = True
+        self._repeated += 1
         return self._rewrite_request(self._last_request)
+
+
+def _renumbered(message: bytes, step: int) -> bytes:
+    """Returns *message* with *step* added to its CSeq."""
+
+    def shifted(header: re.Match[bytes]) -> bytes:
+        return header[1] + b"%d" % max(0, int(header[2]) + step)
+
+    return _SEQUENCE_HEADER.sub(shifted, message, count=1)
 
 
 def _listen_on_loopback(family: socket.AddressFamily) -> tuple[socket.socket, str]:

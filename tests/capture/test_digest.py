@@ -19,15 +19,24 @@ def test_the_example_of_rfc_2617(monkeypatch):
         'nonce="dcd98b7102dd2f0e8b11d0f600bfb0c093", opaque="5ccc"'
     )
     request = "Mufasa", "Circle Of Life", "GET", "/dir/index.html"
-    answer = challenge.answer(*request)
+    answer = challenge.answer(*request, is_rtsp=False)
     assert 'response="6629fae49393a05397450978507c4ef1"' in answer
     assert 'opaque="5ccc"' in answer
-    assert "nc=00000002" in challenge.answer(*request)
+    assert "qop=auth, nc=00000002" in challenge.answer(*request, is_rtsp=False)
 
 
 def test_the_algorithm_returns_as_the_camera_spells_it():
     challenge = digest.DigestChallenge.first_in('Digest nonce="n", qop=auth, algorithm=MD5-sess')
-    assert "algorithm=MD5-sess," in challenge.answer("ann", "word", "GET", "/")
+    assert "algorithm=MD5-sess," in challenge.answer("ann", "word", "GET", "/", is_rtsp=False)
+
+
+def test_sha_512_256_is_not_a_shortened_sha_512():
+    def digest_of(text):
+        return hashlib.new("sha512_256", text.encode()).hexdigest()
+
+    challenge = digest.DigestChallenge.first_in("Digest realm=r, nonce=n, algorithm=SHA-512-256")
+    response = digest_of(f"{digest_of('ann:r:word')}:n:{digest_of('GET:/')}")
+    assert response in challenge.answer("ann", "word", "GET", "/", is_rtsp=False)
 
 
 @pytest.mark.parametrize("encoding", ["latin-1", "utf-8", "gbk"])
