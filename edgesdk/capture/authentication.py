@@ -6,6 +6,7 @@ import contextlib
 import re
 import secrets
 import socket
+import ssl
 import threading
 from collections.abc import Generator, Iterator
 from typing import BinaryIO
@@ -147,13 +148,11 @@ class RtspLogin(threading.Thread):
         self._last_request = b""
         self._repeated = 0  # requests, by which the camera's CSeq is ahead of FFmpeg's
 
-        self._camera = self._connect((host, port), timeout)
-        self._camera.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._camera_address: str = self._camera.getpeername()[0]
+        self._camera_address = ""
         if is_secure:
-            self._camera = wrap_for_threads(self._camera, parts.hostname, verify=verify)
-            self._check_certificate(self._camera.getpeercert(binary_form=True) or b"")
+            self._camera: socket.socket = self._open_tls((host, port), timeout, verify=verify)
         else:
+            self._camera = self._open((host, port), timeout)
             self._camera.settimeout(None)
 
         # FFmpeg's UDP sockets get the address family of this listener.
@@ -170,8 +169,17 @@ class RtspLogin(threading.Thread):
         """Connects to the camera. A subclass may check its address first."""
         return socket.create_connection(endpoint, timeout)
 
-    def _check_certificate(self, certificate: bytes) -> None:
-        """Takes the camera's DER *certificate* before any request. A subclass may refuse it."""
+    def _open(self, endpoint: tuple[str, int], timeout: float) -> socket.socket:
+        camera = self._connect(endpoint, timeout)
+        camera.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._camera_address = camera.getpeername()[0]
+        return camera
+
+    def _open_tls(
+        self, endpoint: tuple[str, int], timeout: float, *, verify: bool
+    ) -> ssl.SSLSocket:
+        """Connects, and makes the handshake. A subclass may refuse the camera's certificate."""
+        return wrap_for_threads(self._open(endpoint, timeout), endpoint[0], verify=verify)
 
     def _filter_response(self, message: bytes) -> bytes:
         """Returns a camera's *message* as FFmpeg receives it. A subclass may rewrite it, or raise

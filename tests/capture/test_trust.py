@@ -144,6 +144,21 @@ def test_a_new_key_gets_only_digest(challenge, path, goes_on, behind_tls, tmp_pa
         assert not start(first, tmp_path)
 
 
+@pytest.mark.parametrize("path", ["main", "main?token=abc"])
+def test_a_verified_certificate_replaces_the_pinned_key(path, behind_tls, tmp_path, monkeypatch):  # noqa: F811
+    file = tmp_path / "cameras" / "door.json"
+    monkeypatch.setattr(trust, "with_trust_file", lambda s, _: replace(s, trust_file=str(file)))
+    with camera(MockLogin(BASIC).talk) as address:
+        first, renewed = (
+            f"rtsps://admin:secret@{behind_tls(address, name)}/{path}"
+            for name in ("self-signed", "trusted")
+        )
+        assert not start(first, tmp_path)
+        assert not start(renewed, tmp_path)
+        with pytest.raises(CaptureError, match="key has changed"):
+            start(first, tmp_path)
+
+
 def certificate_of(name, key):
     command = ["openssl", "req", "-x509", "-subj", f"/CN={name}", "-outform", "der", "-key", key]
     return subprocess.check_output(command)

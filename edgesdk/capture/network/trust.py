@@ -66,17 +66,20 @@ class CameraTrust:
         if not self.has_new_key and (is_accepted or not memory.got_basic):
             self._save(msgspec.structs.replace(memory, uses_digest=True))
 
-    def note_certificate(self, certificate: bytes, mac_address: str) -> None:
+    def note_certificate(
+        self, certificate: bytes, mac_address: str, *, is_verified: bool = False
+    ) -> None:
         """Pins the key of the first *certificate* (DER), and compares later ones with it.
 
         Cameras make new keys at a boot or a reset, so the device with the same *mac_address* and
-        subject may replace its key. An empty address is unknown.
+        subject may replace its key. An empty address is unknown. So may a certificate that
+        *is_verified* for the camera's host, because CAs renew them with new keys.
         """
         subject, public_key = subject_and_key(certificate)
         key = hashlib.sha256(public_key).hexdigest()
         device = hashlib.sha256(mac_address.encode() + subject).hexdigest() if mac_address else ""
         memory = self._read()
-        is_other_key = memory.key not in ("", key)
+        is_other_key = memory.key not in ("", key) and not is_verified
         self.has_new_key = is_other_key and not (device and device == memory.device)
         if self.has_new_key:
             return

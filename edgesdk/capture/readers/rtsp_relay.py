@@ -140,13 +140,35 @@ class _Relay(RtspLogin):
             trust=None if is_verified else trust_of(source),
         )
 
-    def _check_certificate(self, certificate: bytes) -> None:
+    def _open_tls(
+        self, endpoint: tuple[str, int], timeout: float, *, verify: bool
+    ) -> ssl.SSLSocket:
         trust = trust_of(self._source)
-        if self._is_pinned:
-            trust.note_certificate(certificate, mac_address(self._camera_address))
+        camera = self._open_and_pin(endpoint, timeout, verify=verify)
+        if self._is_pinned and trust.has_new_key:
+            # A CA may have renewed the certificate, which Python verifies only in a handshake.
+            camera.close()
+            try:
+                camera = self._open_and_pin(endpoint, timeout, verify=True)
+            except ssl.SSLCertVerificationError:
+                camera = self._open_and_pin(endpoint, timeout, verify=False)
+
         if trust.has_new_key and has_token(self._source.location):
-            self._camera.close()
+            camera.close()
             raise CaptureError(trust.explain())
+        return camera
+
+    def _open_and_pin(
+        self, endpoint: tuple[str, int], timeout: float, *, verify: bool
+    ) -> ssl.SSLSocket:
+        camera = super()._open_tls(endpoint, timeout, verify=verify)
+        if self._is_pinned:
+            trust_of(self._source).note_certificate(
+                camera.getpeercert(binary_form=True) or b"",
+                mac_address(self._camera_address),
+                is_verified=verify,
+            )
+        return camera
 
     def _connect(self, endpoint: tuple[str, int], timeout: float) -> socket.socket:
         with connecting():
