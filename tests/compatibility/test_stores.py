@@ -331,7 +331,10 @@ def test_retention_remembers_a_clock_jump(written) -> None:
     folders = CameraFolders(Path("history"), "owner", "cam1", NO_RETENTION)
     record = Housekeeper(folders, Path("state"))._clock.record
     assert record.ahead_ns == 3600 * 10**9
-    assert_whole(record, written["history_clock"]["record"])
+    was = written["history_clock"]["record"]
+    for key in ("jumped_ns", "settling_ns", "waited_ns"):  # the jump's day begins again
+        was.pop(key, None)
+    assert_whole(record, was)
 
 
 @since_7956fbe8

@@ -1,8 +1,13 @@
-"""Provides retention with a time that no single reading of the system clock can advance. Pure.
+"""Gives retention the age of data, which no single reading of the system clock can raise. Pure.
 
-The *trusted* time advances with the boot clock while the node runs. The wall clock departs from it
-with each jump, and with each downtime, which looks the same as a wrong clock at the start. The
-trusted time follows only once such a difference has lasted for a day.
+1. Data ages while the node runs, whatever the system clock shows.
+2. A *gap*, which is a downtime or a forward jump of the clock, is added to the age of the data from
+   earlier runs a day later, unless the clock has been set back by then.
+3. That day is over when the node has run for 24 hours, or when the clock of a later run shows that
+   between one and 14 days have passed.
+
+The *trusted* time is the running time plus the gaps that have been added. Data is stored by the
+system clock's dates, so a :class:`ClockSpan` relates each range of dates to the running time.
 """
 
 from __future__ import annotations
@@ -19,10 +24,34 @@ DOUBT_NS = DAY
 SAVE_INTERVAL_NS = HOUR
 """How often the record must be stored. After a power cut, the time since counts as downtime."""
 
+MAX_USUAL_DOWNTIME_NS = 14 * DAY
+"""A clock that starts at a random time hardly ever continues this closely from its last error."""
+
 _MIN_JUMP_NS = 30 * SECOND
-# A clock that starts at a random time hardly ever continues this closely from its last error.
-_MAX_CONFIRMING_DOWNTIME_NS = 14 * DAY
+_NTP_DELAY_NS = 300 * SECOND
 _MAX_SPANS = 256
+
+
+class Gap(msgspec.Struct):
+    """Describes a gap that has not been added yet.
+
+    Attributes:
+        ahead_ns: How far it has left the clock after the trusted time, with the gaps before it.
+        waited_ns: How long the node has run since.
+        is_of_earlier_run: Whether the node has been restarted since.
+    """
+
+    ahead_ns: int
+    waited_ns: int = 0
+    is_of_earlier_run: bool = False
+
+    def is_due(self, ahead_ns: int) -> bool:
+        """Returns whether its day is over, now that the clock is *ahead_ns* after the trusted
+        time."""
+        later_gaps_ns = ahead_ns - self.ahead_ns
+        if self.is_of_earlier_run and later_gaps_ns <= MAX_USUAL_DOWNTIME_NS:
+            return self.waited_ns + later_gaps_ns >= DOUBT_NS
+        return self.waited_ns >= DOUBT_NS
 
 
 class ClockSpan(msgspec.Struct):
@@ -45,10 +74,9 @@ class ClockRecord(msgspec.Struct):
         late: The earlier spans with a positive error.
         other: The latest other earlier spans.
         current: The spans whose error the next jump changes.
+        gaps: The gaps that wait, oldest first.
         ahead_ns: How far the last reading was after the trusted time.
         behind_ns: How far it was before that.
-        jumped_ns: The reading at the last jump.
-        settling_ns: The part of *ahead_ns* that has lasted for *waited_ns*.
         behind_for_ns: How long the readings have been before the trusted time.
         is_anchored: Whether the first reading was compared with the stored data.
         running_ns: How long the node has run in all.
@@ -57,11 +85,9 @@ class ClockRecord(msgspec.Struct):
     late: list[ClockSpan] = []
     other: list[ClockSpan] = []
     current: list[ClockSpan] = []
+    gaps: list[Gap] = []
     ahead_ns: int = 0
     behind_ns: int = 0
-    jumped_ns: int = 0
-    settling_ns: int = 0
-    waited_ns: int = 0
     behind_for_ns: int = 0
     is_anchored: bool = False
     running_ns: int = 0
@@ -80,6 +106,8 @@ class RetentionClock:
         self.record = record or ClockRecord()
         self.wall_ns = self.record.current[-1].last_ns if self.record.current else 0
         self._boot_ns: int | None = None  # at the last reading of this process
+        for gap in self.record.gaps:
+            gap.is_of_earlier_run = True
 
     @property
     def earliest_ns(self) -> int:
@@ -88,11 +116,14 @@ class RetentionClock:
 
     @property
     def latest_ns(self) -> int:
-        """The later of the two."""
-        return self.wall_ns + self.record.behind_ns
+        """The trusted time with all gaps that wait, which is never before the last reading."""
+        record = self.record
+        waiting_ns = record.gaps[-1].ahead_ns if record.gaps else record.ahead_ns
+        return self.earliest_ns + record.behind_ns + waiting_ns
 
     def anchor(self, dates_ns: Iterable[int]) -> None:
-        """Doubts a node's first reading as far as it is after the newest of the stored *dates_ns*.
+        """Takes the time from the newest of the stored *dates_ns* to a node's first reading for a
+        gap.
 
         Call it after :meth:`observe`. Only the first call in a node's life has an effect.
         """
@@ -103,8 +134,7 @@ class RetentionClock:
         first_ns = self.wall_ns - record.running_ns
         newest_ns = max((date_ns for date_ns in dates_ns if date_ns <= first_ns), default=first_ns)
         record.ahead_ns = max(record.ahead_ns, first_ns - newest_ns)
-        record.settling_ns = record.ahead_ns
-        record.waited_ns = 0
+        record.gaps = [Gap(record.ahead_ns)] if record.ahead_ns else []
 
     def observe(self, wall_ns: int, boot_ns: int) -> int:
         """Takes a reading of both clocks. Returns how far the wall clock has jumped, or 0; at the
@@ -121,8 +151,12 @@ class RetentionClock:
             self._close_spans()  # a downtime says nothing about the dates before it
         self._extend_spans(unjumped_ns, jump_ns, elapsed_ns)
 
-        is_confirming = is_start and 0 < jump_ns <= _MAX_CONFIRMING_DOWNTIME_NS
-        self._settle(jump_ns, jump_ns if is_confirming else elapsed_ns)
+        ahead_ns = self.record.ahead_ns - self.record.behind_ns + jump_ns
+        if ahead_ns < -_MIN_JUMP_NS:
+            self._wait_behind(-ahead_ns, elapsed_ns)
+        else:
+            self._update_gaps(max(0, ahead_ns), elapsed_ns)
+            self._add_due_gaps()
         return jump_ns
 
     def age_ns(self, begins_ns: int, ends_ns: int) -> int:
@@ -141,6 +175,46 @@ class RetentionClock:
             ages_ns.append(age_ns)
         return min(ages_ns, default=dated_ns)
 
+    def _wait_behind(self, behind_ns: int, elapsed_ns: int) -> None:
+        """Keeps the gaps, because a board without a battery clock starts like this. After a day,
+        the clock counts as right."""
+        record = self.record
+        if record.behind_ns:
+            record.behind_for_ns += elapsed_ns
+        record.ahead_ns = 0
+        record.behind_ns = behind_ns
+        if record.behind_for_ns >= DOUBT_NS:
+            record.gaps = []
+            record.behind_ns = 0
+            record.behind_for_ns = 0
+
+    def _update_gaps(self, ahead_ns: int, elapsed_ns: int) -> None:
+        """Makes the gaps end at *ahead_ns*: it shortens the latest ones, or begins a new one."""
+        record = self.record
+        gaps = []
+        covered_ns = 0
+        for gap in record.gaps:
+            if covered_ns < ahead_ns:
+                covered_ns = min(gap.ahead_ns, ahead_ns)
+                gaps.append(Gap(covered_ns, gap.waited_ns + elapsed_ns, gap.is_of_earlier_run))
+        if covered_ns < ahead_ns:
+            gaps.append(Gap(ahead_ns))
+
+        record.gaps = gaps
+        record.ahead_ns = ahead_ns
+        record.behind_ns = 0
+        record.behind_for_ns = 0
+
+    def _add_due_gaps(self) -> None:
+        record = self.record
+        due_ns = max(
+            (gap.ahead_ns for gap in record.gaps if gap.is_due(record.ahead_ns)), default=0
+        )
+        record.ahead_ns -= due_ns
+        record.gaps = [gap for gap in record.gaps if gap.ahead_ns > due_ns]
+        for gap in record.gaps:
+            gap.ahead_ns -= due_ns
+
     def _close_spans(self) -> None:
         record = self.record
         for span in record.current:
@@ -154,33 +228,25 @@ class RetentionClock:
         if record.current:
             record.current[-1].last_ns = unjumped_ns if jump_ns else self.wall_ns
             record.current[-1].running_ns = record.running_ns
-        for span in record.current:
-            span.error_ns += jump_ns
+        if not self._has_just_resumed():
+            for span in record.current:
+                span.error_ns += jump_ns
 
         if jump_ns or not record.current:
             # When it jumped is not known, so the new span begins at the reading before.
             span = ClockSpan(self.wall_ns - elapsed_ns, self.wall_ns, 0, record.running_ns)
             record.current = [*record.current[-_MAX_SPANS:], span]
 
-    def _settle(self, jump_ns: int, elapsed_ns: int) -> None:
-        """Trusts the smallest difference of the last day, and begins to wait for the rest."""
-        record = self.record
-        difference_ns = record.ahead_ns - record.behind_ns + jump_ns
-        if difference_ns < -_MIN_JUMP_NS:
-            # A board without a clock starts like this, which must not undo the wait of each run.
-            record.behind_for_ns += elapsed_ns if record.behind_ns else 0
-            if record.behind_for_ns >= DOUBT_NS:
-                difference_ns = 0
-        else:
-            record.behind_for_ns = 0
-            record.settling_ns = min(record.settling_ns, difference_ns)
-            record.waited_ns += elapsed_ns
-            if record.waited_ns >= DOUBT_NS or record.settling_ns <= _MIN_JUMP_NS:
-                difference_ns -= record.settling_ns
-                record.settling_ns = difference_ns
-                record.waited_ns = 0
+    def _has_just_resumed(self) -> bool:
+        """Returns whether this run has begun in the last minutes, with the clock where the last run
+        left it, as on a board without a battery clock.
 
-        record.ahead_ns = max(0, difference_ns)
-        record.behind_ns = max(0, -difference_ns)
-        if jump_ns:
-            record.jumped_ns = self.wall_ns
+        NTP's jump is then the downtime. The first seconds lie in the last run's final hour, which
+        would otherwise be kept for that much longer.
+        """
+        record = self.record
+        if len(record.current) != 1 or not record.other:
+            return False
+        span = record.current[0]
+        is_continued = abs(span.first_ns - record.other[-1].last_ns) <= SAVE_INTERVAL_NS
+        return is_continued and span.last_ns - span.first_ns <= _NTP_DELAY_NS

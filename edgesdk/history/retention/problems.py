@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from edgesdk.history.retention.clock import DOUBT_NS, RetentionClock
+from edgesdk.history.retention.clock import DOUBT_NS, MAX_USUAL_DOWNTIME_NS, RetentionClock
 from edgesdk.history.retention.policy import FreeSpace, with_pending_rules
 from edgesdk.history.store.archive import Hour
 from edgesdk.history.store.marks import FolderMark, RetentionSettings
@@ -13,12 +13,10 @@ from edgesdk.support.durations import format_period, format_size, format_time
 from edgesdk.support.problems import NodeProblem
 from edgesdk.support.time_units import DAY
 
-_UNUSUAL_DOWNTIME_NS = 14 * DAY
-
 
 def clock_problems(clock: RetentionClock) -> Iterator[NodeProblem]:
     """Reports a clock that is far ahead of the trusted time."""
-    if clock.record.ahead_ns > _UNUSUAL_DOWNTIME_NS:
+    if clock.record.ahead_ns > MAX_USUAL_DOWNTIME_NS:
         text = (
             f"the system clock has moved forward by {clock.record.ahead_ns // DAY} days. Check its "
             "date: after a day, recordings and counts expire by it"

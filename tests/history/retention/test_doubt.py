@@ -60,18 +60,68 @@ def test_recordings_expire_a_day_after_a_long_shutdown(root):
     assert remain(files) == [False, True]
 
 
-@pytest.mark.parametrize("has_clock", [True, False])
-def test_a_node_that_is_off_at_night_is_only_days_late(root, has_clock):
-    start(root)
+@pytest.mark.parametrize("hours_on", [1, 10, 23])
+@pytest.mark.parametrize(
+    ("clock", "ntp_after_s"),
+    [("battery", 10), ("where it stopped", 10), ("1970", 10), ("1970", 1800)],
+)
+def test_a_node_that_is_off_at_night_is_at_most_a_day_late(root, clock, ntp_after_s, hours_on):
+    start(root, NOW - DAY + hours_on * HOUR, keep=DAY)
     videos = []
-    for day in range(30):
+    for day in range(6):
         morning = NOW + day * DAY
-        node = start(root, morning, error=0 if has_clock else -morning)
-        node.sweep(morning + 10 * SECOND)
-        videos.append(store_video(root / "door", morning + HOUR))
-        node.sweep(morning + 8 * HOUR)
-    assert all(remain(videos[-7:]))
-    assert sum(remain(videos)) <= (9 if has_clock else 12)
+        errors = {"battery": 0, "where it stopped": hours_on * HOUR - DAY, "1970": -morning}
+        node = start(root, morning, DAY, errors[clock])
+        node.sweep(morning + ntp_after_s * SECOND)
+        evening = morning + hours_on * HOUR
+        videos.append(store_video(root / "door", evening - 60 * SECOND))
+        node.sweep(evening)
+        node.housekeeper.save_clock()
+        assert all(remain(videos[-2:]))
+        assert not any(remain(videos[:-3]))
+
+
+def test_the_example_of_the_manual(root):
+    monday = NOW // DAY * DAY
+    videos = []
+    for day, remaining in enumerate([[True], [True, True], [False, True, True]]):
+        node = start(root, monday + day * DAY + 8 * HOUR, DAY)
+        videos.append(store_video(root / "door", monday + day * DAY + 9 * HOUR))
+        assert remain(videos) == remaining
+        node.sweep(monday + day * DAY + 18 * HOUR)
+        assert remain(videos) == remaining
+        node.housekeeper.save_clock()
+
+
+@pytest.mark.parametrize("errors", [[3 * DAY], [0, 3 * DAY], [3 * DAY, 5 * DAY, 9 * DAY]])
+def test_one_boot_whose_clock_is_days_ahead_deletes_nothing(root, errors):
+    _, files = recorded(root, HOUR, keep=DAY)
+    node = start(root, NOW + HOUR, DAY, errors[0])
+    for error in errors:
+        node.sweep(NOW + HOUR + 10 * SECOND, error)
+    node.sweep(NOW + 12 * HOUR, errors[-1])
+    start(root, NOW + 13 * HOUR, DAY).sweep(NOW + 23 * HOUR)
+    assert all(remain(files))
+
+
+def test_video_of_hours_without_ntp_gets_its_whole_period(root):
+    start(root)
+    node = start(root, NOW + 30 * DAY, error=-30 * DAY)
+    video = store_video(root / "door", NOW + HOUR)
+    node.sweep(NOW + 30 * DAY + 2 * HOUR, -30 * DAY)
+    node.run_until(NOW + 30 * DAY + 3 * HOUR, NOW + 37 * DAY)
+    assert video.exists()
+    node.sweep(NOW + 38 * DAY)
+    assert not video.exists()
+
+
+def test_a_start_in_1970_does_not_shorten_the_delay_of_a_setting(root):
+    _, files = recorded(root, 0, keep=200 * DAY)
+    back = NOW + 100 * DAY
+    start(root, back, 200 * DAY).sweep(back + 23 * HOUR)
+    start(root, back + 23 * HOUR, HOUR)
+    start(root, back + 23 * HOUR, HOUR, error=-back).run_until(back + 23 * HOUR, back + 46 * HOUR)
+    assert all(remain(files))
 
 
 def test_video_with_a_date_in_the_future_expires_after_its_period(root):
