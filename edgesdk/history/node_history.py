@@ -137,7 +137,7 @@ class LiveHistory(BlankHistory):
         self._has_changed = False  # the settings, since the last sweep
         self._sweep_at = 0.0
         self._loop = BackgroundLoop(
-            "retention", self._tend, _TEND_SECONDS, retry_s=_TEND_SECONDS, on_stop=self._save_clock
+            "retention", self._tend, _TEND_SECONDS, retry_s=_TEND_SECONDS, on_stop=self._on_stop
         )
 
     def open(self) -> None:
@@ -195,10 +195,12 @@ class LiveHistory(BlankHistory):
     def _observe_clock(self) -> None:
         self._housekeeper.observe_clock(time.time_ns(), time.clock_gettime_ns(time.CLOCK_BOOTTIME))
 
-    def _save_clock(self) -> None:
+    def _on_stop(self) -> None:
         with self._tending:
             self._observe_clock()
             self._housekeeper.save_clock()
+        with suppress(HistoryError):
+            self.mount.note_recordings()
 
     def prepare(self, config: Config, cameras: Iterable[str]) -> Mapping[str, str]:
         """Claims the folders that *config* records to, and looks up the last incarnations of
@@ -415,6 +417,7 @@ class LiveHistory(BlankHistory):
                 if self._is_absent or self.mount.is_remembered():
                     self._has_changed = True  # the sweep claims the cameras' folders
                 self._is_absent = False
+            self.mount.note_recordings()
         except OSError as error:
             self._is_absent = self._is_absent or error.errno == errno.ENOMEDIUM
         except HistoryError:

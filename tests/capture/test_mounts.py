@@ -1,6 +1,6 @@
 """Tells an empty mount point from the changes that an owner makes on purpose."""
 
-import math
+import contextlib
 import os
 import shutil
 import subprocess
@@ -11,7 +11,6 @@ from edgesdk.capture.recording.files import hour_folder
 from edgesdk.capture.recording.mounts import (
     MountedFolder,
     MountGuard,
-    _is_unused,
     may_be_mount_point,
 )
 from edgesdk.capture.recording.writer import RecordingWriter, VideoFile
@@ -47,96 +46,46 @@ ON_HOST = {
     "an emptied folder of a service": (ON_CARD_IN_SERVICE, ON_CARD, False),
     "a replaced disk": (ON_SHARE, mounted("sdb1"), False),
     "a replaced disk of a service": (ON_DISK_IN_SERVICE, mounted("sdb1"), False),
-    "another subvolume": (mounted("sda1", "/@old"), mounted("sdb1", "/@new"), False),
+    "another folder of the card": (mounted("card", "/a"), mounted("card", "/b"), False),
+    "a bound subvolume of an absent disk": (mounted("sda1", "/@a"), mounted("card", "/usb"), True),
+    "a cloned card": (ON_CARD, MountedFolder(PATH, "/", "ssd", "ext4", PATH), False),
     "a folder bound in place of a disk": (ON_SHARE, mounted("card", "/srv/video"), False),
     "a changed link": (ON_SHARE, MountedFolder("/srv/a", "/", "card", "ext4", "/srv/a"), False),
 }
-IN_CONTAINER = {
-    "an absent disk": (mounted("sda1"), mounted("card", "/mnt/usb"), True),
-    "an absent folder": (mounted("sda1", "/a"), mounted("card", "/mnt/usb/a"), True),
-    "an absent folder of a subvolume": (
-        mounted("sda1", "/@video/a"),
-        mounted("card", "/@/mnt/video/a"),
-        True,
-    ),
-    "an absent subvolume": (mounted("sda1", "/@a"), mounted("card", "/mnt/usb/@a"), True),
-    "the card has the disk's name": (mounted("sda1", "/a"), mounted("sda1", "/mnt/usb/a"), True),
-    "a replaced or renamed disk": (mounted("sda1", "/a"), mounted("sdb1", "/a"), False),
-    "a whole disk for a folder": (mounted("sda1", "/a"), mounted("sdb1"), False),
-    "another folder of the disk": (mounted("sda1", "/a"), mounted("sda1", "/b"), False),
-    "a subvolume for a folder": (mounted("sda1", "/a"), mounted("card", "/@video"), False),
-    "a first disk": (mounted("card", "/srv/video"), mounted("sda1", "/cameras"), False),
-    "a new volume": (mounted("card", VOLUME), mounted("card", "/volumes/new/_data"), False),
-    "a disk for a volume": (mounted("card", VOLUME), mounted("sda1", "/a"), False),
-}
-# The paths of these do not tell an absent disk from the owner's choice of another folder.
-BY_AGE = {
-    "a subvolume": (mounted("sda1", "/@video"), mounted("card", "/@/mnt/video")),
-    "a bound folder": (mounted("sda1", "/cameras"), mounted("card", "/srv/video")),
-    "a volume for a disk's folder": (mounted("sda1", "/a"), mounted("card", VOLUME)),
+# Whatever their paths are, these may be the host's bare mount point.
+OTHER_VOLUMES = {
+    "an absent disk": (mounted("sda1"), mounted("card", "/mnt/usb")),
+    "an absent folder": (mounted("sda1", "/a"), mounted("card", "/mnt/usb/a")),
+    "an absent subvolume": (mounted("sda1", "/@video"), mounted("card", "/@/mnt/video")),
+    "an absent binding": (mounted("sda1", "/nvr/store/a"), mounted("card", "/srv/cameras/a")),
+    "an absent binding of the same name": (mounted("sda1", "/srv/a"), mounted("card", "/srv/a")),
+    "the card has the disk's name": (mounted("sda1", "/a"), mounted("sda1", "/mnt/usb/a")),
+    "a mount point on another data disk": (mounted("sda1", "/a"), mounted("sdb1", "/usb")),
+    "a new volume": (mounted("card", VOLUME), mounted("card", "/volumes/new/_data")),
 }
 HOSTS_FILE = MountedFolder("/etc/hosts", "/etc/hosts", "card", "ext4", "/var/lib/docker/hosts")
+SECOND_VOLUME = MountedFolder("/media", "/media", "card", "ext4", "/mnt")
 
 
 @pytest.mark.parametrize("situation", ON_HOST)
 def test_a_folder_without_the_history_on_a_host(situation):
     before, now, is_absent = ON_HOST[situation]
-    assert may_be_mount_point(before, now, [CARD, now], is_unused=False) == is_absent
+    assert may_be_mount_point(before, now, [CARD, now]) == is_absent
 
 
-@pytest.mark.parametrize("is_unused", [False, True])
-@pytest.mark.parametrize("situation", IN_CONTAINER)
-def test_a_folder_without_the_history_in_a_container(situation, is_unused):
-    before, now, is_absent = IN_CONTAINER[situation]
-    assert may_be_mount_point(before, now, [HOSTS_FILE, now], is_unused=is_unused) == is_absent
+@pytest.mark.parametrize("situation", OTHER_VOLUMES)
+def test_a_container_refuses_another_empty_volume_once_it_has_recorded(situation):
+    before, now = OTHER_VOLUMES[situation]
+    mounts = [HOSTS_FILE, SECOND_VOLUME, now]
+    assert may_be_mount_point(before, now, mounts)
+    assert not may_be_mount_point(before, now, mounts, was_blank=True)
 
 
-@pytest.mark.parametrize("is_unused", [False, True])
-@pytest.mark.parametrize("situation", BY_AGE)
-def test_an_unused_folder_is_a_mount_point_and_a_new_one_is_a_choice(situation, is_unused):
-    before, now = BY_AGE[situation]
-    assert may_be_mount_point(before, now, [HOSTS_FILE, now], is_unused=is_unused) == is_unused
-
-
-PODMAN = MountedFolder("/etc/hosts", "/etc/hosts", "tmpfs", "tmpfs", "/containers/hosts")
-DOCKER_ON_DATA_DISK = MountedFolder("/etc/hosts", "/etc/hosts", "sdb1", "ext4", "/docker/hosts")
-BTRFS_ROOT = MountedFolder("/", "/", "sdb1", "btrfs", "/docker/btrfs/subvolumes/1f")
-
-
-@pytest.mark.parametrize(
-    ("other_mount", "now", "is_absent"),
-    [
-        (HOSTS_FILE, mounted("card", "/cameras"), True),
-        (HOSTS_FILE, mounted("sdb1", "/cameras"), False),
-        (HOSTS_FILE, mounted("sdb1", "/srv/cameras"), False),
-        (HOSTS_FILE, mounted("sdb1", "/nvr/video"), False),
-        (HOSTS_FILE, mounted("tank/video", "/cameras", "zfs"), False),
-        (PODMAN, mounted("card", "/mnt/cameras"), True),
-        (PODMAN, mounted("card", "/root/srv/cameras", "btrfs"), True),
-        (PODMAN, mounted("sdb1", "/cameras"), False),
-        (PODMAN, mounted("//nas/video", "/srv/cameras", "cifs"), False),
-        (PODMAN, mounted("shfs", "/mnt/cameras", "fuse.shfs"), False),
-        (DOCKER_ON_DATA_DISK, mounted("card", "/mnt/cameras"), True),
-        (DOCKER_ON_DATA_DISK, mounted("sdb1", "/cameras"), False),
-        (BTRFS_ROOT, mounted("sdb1", "/cameras", "btrfs"), False),
-    ],
-)
-def test_an_old_empty_volume_is_a_choice_on_a_data_disk(other_mount, now, is_absent):
-    before = mounted("sda1", "/@data/video")
-    assert may_be_mount_point(before, now, [other_mount, now], is_unused=True) == is_absent
-
-
-def test_a_second_volume_around_the_history_does_not_hide_an_absent_disk():
-    before, now = mounted("sda1", "/edgesdk"), mounted("card", "/mnt/usb/edgesdk")
-    second = MountedFolder("/media", "/media", "card", "ext4", "/mnt/usb")
-    assert may_be_mount_point(before, now, [HOSTS_FILE, second, now], is_unused=False)
-
-
-def test_an_old_volume_with_other_files_is_in_use(tmp_path):
-    volume = MountedFolder(str(tmp_path), str(tmp_path), "card", "ext4", "/srv/video")
-    assert _is_unused(volume, math.inf)
-    (tmp_path / "films").mkdir()
-    assert not _is_unused(volume, math.inf)
+def test_a_container_accepts_what_cannot_be_a_mount_point():
+    before, subvolume = mounted("sda1", "/a"), mounted("sdb1", "/video", "btrfs")
+    assert not may_be_mount_point(before, before, [HOSTS_FILE])
+    assert not may_be_mount_point(before, mounted("sdb1"), [HOSTS_FILE])
+    assert not may_be_mount_point(before, subvolume, [HOSTS_FILE], is_subvolume=True)
 
 
 class MockShare:
@@ -283,46 +232,61 @@ def test_a_backup_from_before_the_disk_was_renamed_needs_no_action(share, tmp_pa
     share.guard().check()
 
 
-def test_deleting_the_note_gives_up_the_share(share):
+def test_deleting_the_note_gives_up_the_share_without_a_restart(share):
+    running = share.guard()
     share.unmount()
-    share.note.unlink()
-    share.guard().remember()
-    assert not share.guard().network_share
-
-
-def test_a_bound_folder_gives_way_to_a_new_one_but_not_to_its_mount_point(share, tmp_path):
-    share.unmount()
-    (share.content / "video").mkdir()
-    share.bind(share.content / "video")
-    share.history.mkdir()
-    share.guard().remember()
-    share.unmount()
-    subprocess.run(["umount", "--lazy", share.content], check=True)
-
-    other = tmp_path / "other"
-    other.mkdir()
-    noted_at = share.note.stat().st_mtime
-    os.utime(other, (noted_at - 1, noted_at - 1))
-    share.bind(other)
     with pytest.raises(OSError, match="is not mounted"):
-        share.guard().check()
+        running.check()
+    assert running.remedy.endswith(f"delete {share.note}")
 
-    os.utime(other, (noted_at + 1, noted_at + 1))
-    share.guard().check()
-    (other / "films").mkdir()
-    os.utime(other, (noted_at - 1, noted_at - 1))
-    share.guard().check()
+    share.note.unlink()
+    running.remember()
+    assert not running.network_share
+
+
+def test_a_note_that_is_absent_with_its_disk_still_counts(share):
+    (share.content / "state").mkdir()
+    share.unmount()
+    (share.point / "state").mkdir()
+    share.bind(share.content)
+    running = MountGuard(share.history, share.point / "state/note.json")
+    running.remember()
+    share.unmount()
+    with pytest.raises(OSError, match="is not mounted"):
+        running.check()
+
+
+@pytest.mark.parametrize("has_recorded", [False, True])
+def test_a_volume_is_missed_once_it_has_recordings(share, has_recorded):
+    share.unmount()
+    for volume in "first", "second":
+        (share.content / volume).mkdir()
+    share.bind(share.content / "first")
+    share.history.mkdir()
+    running = share.guard()
+    running.remember()
+    noted_at = share.note.stat().st_mtime
+    if has_recorded:
+        record(share, 1)
+    running.note_recordings()
+    assert share.note.stat().st_mtime == pytest.approx(noted_at, abs=1e-3)
+
+    share.unmount()
+    share.bind(share.content / "second")
+    subprocess.run(["umount", "--lazy", share.content], check=True)  # as a container lacks it
+    with pytest.raises(OSError, match="not mounted") if has_recorded else contextlib.nullcontext():
+        share.guard().check()
 
 
 def test_a_binding_is_missed_in_a_partition_with_the_same_path_inside():
     before = MountedFolder("/srv/video/history", "/srv/video", "sda1", "ext4", "/video/history")
     now = MountedFolder(before.path, "/srv", "sdb2", "ext4", before.inside)
-    assert may_be_mount_point(before, now, [CARD], is_unused=False)
+    assert may_be_mount_point(before, now, [CARD])
 
 
 @pytest.mark.parametrize(("point", "is_absent"), [("/mnt/new", False), ("/", True)])
-def test_an_unused_folder_of_another_data_disk_may_be_bound(point, is_absent):
+def test_a_folder_of_another_data_disk_may_be_bound(point, is_absent):
     before = mounted("sda1", "/nvr")
     now = mounted("nvme0n1p1", "/cameras")
     disk = MountedFolder(point, point, now.source, "ext4", "/")
-    assert may_be_mount_point(before, now, [disk], is_unused=True) == is_absent
+    assert may_be_mount_point(before, now, [disk]) == is_absent

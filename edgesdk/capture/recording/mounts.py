@@ -27,9 +27,7 @@ NOT_MOUNTED = "is not mounted"
 _NOTE_VERSION = 1
 _NETWORK_SOURCE = re.compile(r"//.+|[^/]+:.*")  # SMB; NFS and sshfs
 _DAY_FOLDERS = "*/[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9]"
-_SUBVOLUME = re.compile(r"^/@[^/]*")  # of btrfs, by convention
-# Hosts keep mount points and containers' files there; Fedora's system is in the subvolume "root".
-_SYSTEM_FOLDER = re.compile(r"(/@[^/]*|/root)?/(etc|mnt|opt|srv|usr|var)(/|$)")
+_SUBVOLUME_INODE = 256  # of the top folder of each btrfs subvolume
 
 
 class MountedFolder(msgspec.Struct, frozen=True):
@@ -54,80 +52,61 @@ class MountedFolder(msgspec.Struct, frozen=True):
 
 
 class _Note(msgspec.Struct, frozen=True, kw_only=True):
-    """Holds where a *folder* was last. The file *witness* exists only where its content is."""
+    """Holds where a *folder* was last. The file *witness* exists only where its content is. The
+    folder *is_blank* until it has recordings or results."""
 
     schema: int = _NOTE_VERSION
     folder: MountedFolder
     witness: str
+    is_blank: bool = False
 
 
 def may_be_mount_point(
-    before: MountedFolder, now: MountedFolder, mounts: Collection[MountedFolder], *, is_unused: bool
+    before: MountedFolder,
+    now: MountedFolder,
+    mounts: Collection[MountedFolder],
+    *,
+    is_subvolume: bool = False,
+    was_blank: bool = False,
 ) -> bool:
-    """Returns whether a folder without the history is *now* below the bare mount point of the disk
-    that it was on *before*, and not on an emptied, replaced or newly chosen one. Pure.
+    """Returns whether a folder without the history may *now* be below the bare mount point of the
+    disk that it was on *before*, and not on an emptied, replaced or newly chosen one. Pure.
 
-    *mounts* are all present ones. *is_unused* says that the top folder of its mount has been empty
-    since the history came to that disk, as a mount point is that the disk has covered.
+    *mounts* are all present ones. *is_subvolume* says that its mount is a whole btrfs subvolume,
+    and *was_blank* that nothing was stored on the former disk.
     """
     if not Path(now.path).is_relative_to(before.point):
         return False  # a symbolic link was changed
     if now.file_system == "autofs":
         return True
-    # Release 0.10 noted the mount that systemd makes for the history of a service.
-    is_same_point = now.point == before.point or (before.point == before.path and now.point != "/")
-    if now.inside == before.inside and (now.source == before.source or is_same_point):
+    if (now.source, now.inside) == (before.source, before.inside):
         return False
     if now.point != before.point:
-        return Path(before.point).is_relative_to(now.point)  # nothing is mounted there
-
-    # A container always has a mount, which is bound to the host's mount point without the disk.
-    path = _SUBVOLUME.sub("", now.top)
-    if not path:
-        return False  # a whole disk or subvolume
-    # Docker creates a volume's missing folder, which is then new, but ends with its former path.
-    former_path = _SUBVOLUME.sub("", before.top)
-    if path != former_path and before.top and path.endswith(before.top):
-        return True
-    is_on_system_disk = _is_on_system_disk(now, mounts)
-    if path != former_path and former_path and path.endswith(former_path) and is_on_system_disk:
-        return True
-
-    # On a host, the origin of a binding shows whether the owner has chosen it.
-    others = [m for m in mounts if m.source == now.source and m.point != now.point]
-    origins = [m.point for m in others if Path(now.inside).is_relative_to(m.inside)]
-    if not before.top:
-        return not origins
-    is_gone = all(mount.source != before.source for mount in mounts)
-    is_chosen = bool(origins) and "/" not in origins
-    return is_unused and is_gone and not is_chosen and is_on_system_disk
-
-
-def _is_on_system_disk(folder: MountedFolder, mounts: Collection[MountedFolder]) -> bool:
-    """Returns whether *mounts* show that *folder* is on the host's system disk, which has the mount
-    points, or in its memory. Without such a sign it counts as a data disk. Pure."""
-    if _NETWORK_SOURCE.fullmatch(folder.source) or folder.file_system.startswith("fuse"):
-        return False
-    if folder.file_system == "tmpfs":
-        return True
-    signs = [mount for mount in mounts if _SYSTEM_FOLDER.match(mount.inside)]
-    # Docker's btrfs driver has a container's root beside its other data, on any disk.
-    signs += [m for m in mounts if m.point == "/" and "/btrfs/subvolumes/" not in m.inside]
-    # Docker and Kubernetes bind this file from /var, which is the surest sign.
-    surest = [mount for mount in signs if mount.point == "/etc/hosts"]
-    return any(mount.source == folder.source for mount in surest or signs)
-
-
-def _is_unused(folder: MountedFolder, since: float) -> bool:
-    """Returns whether the top of the mount of *folder* is unchanged *since* that time, and holds
-    nothing but strays of the history. Raises OSError."""
-    top = Path(folder.point)
-    way_down = Path(folder.path).relative_to(top).parts[:1]
-    with suppress(PermissionError):
-        has_strays = not way_down and any(top.glob(_DAY_FOLDERS))
-        if not has_strays and any(entry.name not in way_down for entry in top.iterdir()):
+        # Release 0.10 noted the mount that systemd makes for the history of a service.
+        if before.point == before.path and now.point != "/" and now.inside == before.inside:
             return False
-    return top.stat().st_mtime <= since
+        return Path(before.point).is_relative_to(now.point)  # nothing is mounted there
+    if not now.top or is_subvolume or now.point == "/":
+        return False  # a whole file system is no bare mount point
+
+    # A folder is bound there. A host also has the mount that it comes from.
+    origins = []
+    for mount in mounts:
+        is_whole = not mount.top or mount.point == "/"
+        if (
+            is_whole
+            and mount.source == now.source
+            and Path(now.inside).is_relative_to(mount.inside)
+        ):
+            origins.append(mount.point)
+    if not origins:
+        return not was_blank  # a container cannot tell a new volume from the host's mount point
+    if not before.top:
+        return False  # the owner has bound a folder in place of a whole disk
+
+    is_below_mount_point = now.top != before.top and now.top.endswith(before.top)
+    is_gone = all(mount.source != before.source for mount in mounts)
+    return is_below_mount_point or (is_gone and "/" in origins)
 
 
 def locate(folder: Path) -> MountedFolder | None:
@@ -196,6 +175,7 @@ class MountGuard:
         self.note_file = note
         self._folder = folder
         self._note: _Note | None = None
+        self._note_device: int | None = None  # of its folder, when it was last read there
         self._checked: tuple[int, int] | None = None  # identities of the folder
         self._remembered: tuple[int, int] | None = None
         self._read_note()
@@ -214,8 +194,10 @@ class MountGuard:
     @property
     def remedy(self) -> str:
         """The advice for a disk that is not mounted."""
-        alternative = f"to go on without that disk, delete {self.note_file} and restart the node"
-        return f"mount it; or, {alternative}"
+        return (
+            "mount it, and restart the node's container if it has one; or, to accept the folder or "
+            f"volume that is there now, delete {self.note_file}"
+        )
 
     def check(self) -> None:
         """Raises OSError if the disk is not mounted or fails. Usually it costs one ``stat``."""
@@ -237,6 +219,15 @@ class MountGuard:
                 self._write_note(now)
             self._remembered = identity
 
+    def note_recordings(self) -> None:
+        """Notes that the remembered folder has recordings or results, as soon as it has some."""
+        with suppress(OSError):
+            note = self._note
+            if note and note.is_blank and self.is_remembered() and not self._is_blank():
+                noted_at = self._noted_at()
+                self._save(msgspec.structs.replace(note, is_blank=False))
+                os.utime(self.note_file, (noted_at, noted_at))
+
     def _write_note(self, now: MountedFolder) -> None:
         # A note that lies on the same mount is its own witness, also on another machine.
         witness = Path(os.path.realpath(self.note_file))
@@ -245,12 +236,22 @@ class MountGuard:
             location = msgspec.json.encode(msgspec.structs.replace(now, source=""))
             witness = Path(now.path, f".mount-{short_digest(location)}")
 
-        note = _Note(folder=now, witness=_text_of(witness))
-        self._note = note
-        if note != self._stored_note():
-            write_atomically(self.note_file, msgspec.json.encode(note), durable=True)
+        if self._note is not None and self._note.witness == _text_of(witness):
+            is_blank = self._note.is_blank
+        else:
+            is_blank = self._is_blank()
+        self._save(_Note(folder=now, witness=_text_of(witness), is_blank=is_blank))
         if not witness.exists():
             witness.touch()
+
+    def _save(self, note: _Note) -> None:
+        self._note = note
+        if note != self._stored_note():
+            write_atomically(self.note_file, msgspec.json.encode(note), mode=0o600, durable=True)
+        self._note_device = self._device_of_notes()
+
+    def _is_blank(self) -> bool:
+        return not any(self._folder.glob(_DAY_FOLDERS))
 
     def _identity(self) -> tuple[int, int] | None:
         try:
@@ -265,12 +266,15 @@ class MountGuard:
         if now is None or note is None or os.path.exists(note.witness):
             return now
 
-        noted_at = self._noted_at()
-        is_unused = _is_unused(now, noted_at)
+        is_subvolume = now.file_system == "btrfs" and os.stat(now.point).st_ino == _SUBVOLUME_INODE
         is_doubtful = may_be_mount_point(
-            note.folder, now, read_mounts().values(), is_unused=is_unused
+            note.folder,
+            now,
+            read_mounts().values(),
+            is_subvolume=is_subvolume,
+            was_blank=note.is_blank,
         )
-        if is_doubtful and not self._holds_history(noted_at):
+        if is_doubtful and not self._holds_history(self._noted_at()):
             raise OSError(errno.ENOMEDIUM, f"{note.folder.point} {NOT_MOUNTED}", str(self._folder))
         return now
 
@@ -295,5 +299,21 @@ class MountGuard:
         return read_dispensable_document(self.note_file, _Note, _NOTE_VERSION, HistoryError)
 
     def _read_note(self) -> _Note | None:
-        self._note = self._stored_note() or self._note  # its own disk may be absent too
+        """Returns None once the owner has deleted the note, but not if its own disk is absent."""
+        stored = self._stored_note()
+        device = self._device_of_notes()
+        if stored is not None:
+            self._note, self._note_device = stored, device
+        elif device is not None and device == self._note_device and self._is_note_deleted():
+            self._note, self._note_device = None, None
         return self._note
+
+    def _is_note_deleted(self) -> bool:
+        with suppress(OSError):
+            return self.note_file.name not in os.listdir(self.note_file.parent)
+        return False
+
+    def _device_of_notes(self) -> int | None:
+        with suppress(OSError):
+            return self.note_file.parent.stat().st_dev
+        return None
