@@ -406,3 +406,14 @@ def in_process(
         return code, *capfd.readouterr()
 
     return run
+
+
+def give_to_another_user(*paths: Path) -> int:
+    """Returns that user's id, or skips the test."""
+    user_id = 4242
+    try:
+        for path in paths:
+            os.chown(path, user_id, user_id)
+    except OSError:
+        pytest.skip("only root can give a file to another user")
+    return user_id

@@ -6,8 +6,10 @@ import ctypes
 import errno
 import fcntl
 import os
+import pwd
 import shutil
 import stat
+import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -53,11 +55,40 @@ def make_private(folder: Path) -> None:
     One that is another user's, or is set up for several (sticky or set-group-ID), stays as it is.
     """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    status = folder.stat()
-    is_shared = status.st_uid != os.geteuid() or status.st_mode & (stat.S_ISVTX | stat.S_ISGID)
-    if status.st_mode & 0o077 and not is_shared:
-        with suppress(OSError):  # FAT has no modes
-            folder.chmod(stat.S_IMODE(status.st_mode) & 0o700)
+    if not folder.stat().st_mode & (stat.S_ISVTX | stat.S_ISGID):
+        close_to_others(folder)
+
+
+def close_to_others(path: Path) -> None:
+    """Takes all rights on a file or folder from other users, as far as this user can."""
+    with suppress(OSError):  # FAT has no modes
+        status = path.stat()
+        if status.st_mode & 0o077 and status.st_uid == os.geteuid():
+            path.chmod(stat.S_IMODE(status.st_mode) & 0o700)
+
+
+def other_user(path: Path) -> str:
+    """Returns the name of the owner of *path* if this process writes as another user there, and
+    otherwise an empty string. Raises OSError if *path* does not exist.
+
+    FAT, and a share that maps ids, give all files one owner, so a new file shows who we are there.
+    """
+    owner = path.stat().st_uid
+    if owner == os.geteuid():
+        return ""
+    try:
+        with tempfile.TemporaryFile(dir=path if path.is_dir() else path.parent) as new_file:
+            if os.fstat(new_file.fileno()).st_uid == owner:
+                return ""
+    except PermissionError:
+        pass
+    except OSError:
+        return ""  # a full disk tells nothing
+
+    try:
+        return pwd.getpwuid(owner).pw_name
+    except KeyError:
+        return str(owner)
 
 
 def free_bytes(path: Path) -> int:

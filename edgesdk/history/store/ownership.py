@@ -26,7 +26,7 @@ from edgesdk.history.store.marks import (
     read_mark,
 )
 from edgesdk.support.durations import DiskSpace
-from edgesdk.support.files import write_atomically
+from edgesdk.support.files import other_user, write_atomically
 
 log = logging.getLogger(__name__)
 
@@ -52,13 +52,20 @@ def owner_id(state: Path, proposed: str = "") -> str:
         file = state / _ID_FILE
         with suppress(FileExistsError):  # another process was first
             new = f"{proposed or new_owner_id()}\n".encode()
-            write_atomically(file, new, durable=True, replace=file.exists())
+            write_atomically(file, new, mode=0o600, durable=True, replace=file.exists())
     return read_owner_id(state)
 
 
 def free_and_total_bytes(folder: Path) -> tuple[int, int]:
     usage = shutil.disk_usage(folder)
     return usage.free, usage.total
+
+
+def _user_of(folder: Path) -> str:
+    """Returns the Unix user whose node has marked *folder*; empty if that is this process's."""
+    with suppress(OSError):
+        return other_user(folder / MARK_FILE)
+    return ""
 
 
 class CameraFolders:
@@ -168,7 +175,7 @@ class CameraFolders:
 
         marks = self._marks()
         for folder, mark in marks.items():
-            if mark.former and mark.former.owner == self.owner:
+            if mark.former and mark.former.owner == self.owner and not other_user(folder):
                 log.warning("%s was adopted by another node, and is this node's again", folder)
                 marks[folder] = adoption.taken_over(mark, self.owner, folder)
                 self._save(folder, marks[folder])
@@ -182,6 +189,8 @@ class CameraFolders:
 
         own_cameras = {mark.camera for mark in marks.values() if mark.owner == self.owner}
         for folder in candidates:
+            if _user_of(folder):
+                continue  # a start with sudo has another state folder, but is no reinstallation
             former = {
                 other: mark for other, mark in marks.items() if mark.owner == marks[folder].owner
             }
@@ -228,9 +237,11 @@ class CameraFolders:
             raise HistoryError(f"{folder} is a file")
         mark = self.mark(folder) or self._first_mark(folder, camera)
         if mark.owner != self.owner:
+            user = _user_of(folder)
+            whose = f" of the user {user}" if user else ""
             raise HistoryError(
-                f"{folder} belongs to another node ({mark.node}, id {mark.owner[:8]}). If that "
-                "was this node before its state directory was lost, remove "
+                f"{folder} belongs to another node ({mark.node}, id {mark.owner[:8]}){whose}. If "
+                "that was this node before its state directory was lost, remove "
                 f"{folder / MARK_FILE} and restart"
             )
 

@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import tempfile
 
 import pytest
 
@@ -10,6 +11,7 @@ from edgesdk.config import parse_config
 from edgesdk.history.node_history import retention_settings
 from edgesdk.history.store import adoption
 from edgesdk.history.store.marks import MARK_FILE, read_mark
+from tests.conftest import give_to_another_user
 from tests.history.stored import DAY, HOUR, NOW, SECOND, StoringNode, store_result, store_video
 
 GB = 10**9
@@ -317,6 +319,28 @@ def test_a_clone_that_returns_gets_its_folder_back_and_nobody_loses_video(root):
     start(root, NOW + 6 * DAY, keep=DAY, state="clone")
     assert read_mark(root / "door").owner == first.folders.owner
     assert all(remain(files))
+
+
+@pytest.mark.parametrize("maps_ids", [False, True])
+def test_another_users_folder_is_adopted_only_where_ids_mean_nothing(
+    root, maps_ids, monkeypatch, caplog
+):
+    recorded(root, HOUR, device="same")
+    user_id = give_to_another_user(*root.rglob("*"))
+    if maps_ids:  # a mock of such a share, on which new files get that owner too
+        create = tempfile.TemporaryFile
+
+        def create_mapped(**options):
+            file = create(**options)
+            os.fchown(file.fileno(), user_id, user_id)
+            return file
+
+        monkeypatch.setattr(tempfile, "TemporaryFile", create_mapped)
+
+    node = start(root, NOW + DAY, state="root's", device="same")
+    assert (node.folders.folder("door") == root / "door") == maps_ids
+    assert (read_mark(root / "door").owner == node.folders.owner) == maps_ids
+    assert (f"of the user {user_id}" in caplog.text) != maps_ids
 
 
 def test_a_running_clone_takes_its_folder_back(root):
