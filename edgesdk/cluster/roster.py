@@ -90,7 +90,7 @@ class Roster:
         with self._saving:
             data = msgspec.json.encode(_RosterFile(members=self._members.copy()))
             try:
-                write_atomically(self._file, data)
+                write_atomically(self._file, data, mode=0o600)
             except OSError as error:
                 log.warning("%s cannot be written: %s", self._file, error.strerror)
 

@@ -11,6 +11,7 @@ import msgspec
 
 from edgesdk.config.schema import Config, NodeConfig
 
+CLOCK_FILE = "history-clock.json"
 SITE_FOLDER = "site"
 """The folder in a node's state for shared cameras, and the keys of ``invite --config``."""
 

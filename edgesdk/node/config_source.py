@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from edgesdk.config import Config, load_config, state_directory
+from edgesdk.config.state_folder import prepare_state
 from edgesdk.config.time_zones import check_offset, use_time_zone
 from edgesdk.errors import Cancelled, ConfigError, EdgeError, UsageError
 from edgesdk.node.history import chosen_cameras, with_cameras
@@ -22,7 +23,6 @@ from edgesdk.runtime.service import NodeService
 from edgesdk.runtime.video_probe import VideoProbe
 from edgesdk.sinks.mqtt_broker import MqttBroker
 from edgesdk.support.background import BackgroundLoop
-from edgesdk.support.files import make_private
 
 if TYPE_CHECKING:
     from edgesdk.capture import CameraStatus
@@ -92,11 +92,7 @@ class ConfigSource(ConfigSupply):
         rotations = refused_rotations(config.cameras)
         if not is_running:
             self._rotations = rotations
-            state = state_directory(config.node)
-            with suppress(OSError):  # whatever needs the folder reports that
-                # With state = ".", other users may depend on the owner's files in that folder.
-                if isinstance(origin, Config) or state.resolve() != origin.parent.resolve():
-                    make_private(state)
+            prepare_state(config)
             self.entries = entry_store_of(config)
         elif config.node.time_zone not in (self._zone, None):
             check_offset(config.node.time_zone)  # one that the node has started with must pass

@@ -155,4 +155,5 @@ def mark_folder(folder: Path, version: int, error: type[EdgeError] = UsageError)
     """Checks *folder* before a write, and marks it if it is unmarked. Also raises OSError."""
     check_folder(folder, version, error)
     if not (folder / FOLDER_MARK).exists():
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_atomically(folder / FOLDER_MARK, f"{version}\n".encode())

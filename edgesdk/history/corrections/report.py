@@ -127,8 +127,7 @@ def read_report(state: Path, camera: str) -> StoredReport | None:
 def write_report(state: Path, camera: str, report: StoredReport) -> None:
     """Replaces the latest report of *camera*. Raises OSError."""
     file = _report_file(state, camera)
-    file.parent.mkdir(parents=True, exist_ok=True)
-    write_atomically(file, msgspec.json.encode(report))
+    write_atomically(file, msgspec.json.encode(report), mode=0o600)
 
 
 def _report_file(state: Path, camera: str) -> Path:

@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from edgesdk.capture.recording.files import video_ms
+from edgesdk.config.paths import CLOCK_FILE
 from edgesdk.errors import HistoryError
 from edgesdk.history.counts.copies import SHARING_FILE
 from edgesdk.history.retention import policy
@@ -41,7 +42,6 @@ from edgesdk.support.time_units import DAY, HOUR, MILLISECOND, SECOND
 
 log = logging.getLogger(__name__)
 
-_CLOCK_FILE = "history-clock.json"
 # Room for a starting node's ledger, outboxes and other state.
 _START_BYTES = 8 << 20
 # A video that has not grown for this long is no longer written.
@@ -73,7 +73,7 @@ class Housekeeper:
         self._folders = folders
         self._disk_space = disk_space
         self._archive = Archive(folders.root)
-        self._clock_file = state / _CLOCK_FILE
+        self._clock_file = state / CLOCK_FILE
         record = read_dispensable_document(
             self._clock_file, ClockRecord, ClockRecord().schema, HistoryError
         )
@@ -108,7 +108,7 @@ class Housekeeper:
         self._saved_boot_ns = self._boot_ns or 0
         with self._log_errors():
             data = msgspec.json.encode(self._clock.record)
-            write_atomically(self._clock_file, data, durable=True)
+            write_atomically(self._clock_file, data, mode=0o600, durable=True)
 
     def needs_sweep(self) -> bool:
         """Returns whether a disk is full, or a folder has another owner now. Call it every few

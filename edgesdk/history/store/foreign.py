@@ -72,7 +72,7 @@ def index_recordings(
     }
     in_period = [file for file in files if start_ns - HOUR < file.begins_ns < end_ns]
 
-    archive.root.mkdir(parents=True, exist_ok=True)
+    archive.root.mkdir(mode=0o700, parents=True, exist_ok=True)
     with locked_folder(archive.root):  # concurrent runs share the index
         exact_starts = {
             str(file.path.absolute()): file.begins_ns for file in files if file.is_time_exact

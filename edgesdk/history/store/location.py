@@ -173,5 +173,5 @@ def leave_note(config: Config, note: HistoryNote) -> None:
     default = state_directory(NodeConfig())
     if default != own:
         with suppress(OSError):  # a service may not have a home
-            write_atomically(default / _NOTE, msgspec.json.encode(note))
-    write_atomically(own / _NOTE, msgspec.json.encode(note), durable=True)
+            write_atomically(default / _NOTE, msgspec.json.encode(note), mode=0o600)
+    write_atomically(own / _NOTE, msgspec.json.encode(note), mode=0o600, durable=True)

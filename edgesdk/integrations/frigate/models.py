@@ -306,13 +306,13 @@ def read_json(path: Path, kind: type[_T]) -> _T | None:
     return None
 
 
-def write_if_changed(path: Path, data: bytes) -> None:
+def write_if_changed(path: Path, data: bytes, mode: int = 0o666) -> None:
     """Writes *data* atomically, unless *path* already holds it. Raises ModelError."""
     with suppress(OSError):
         if path.stat().st_size == len(data) and path.read_bytes() == data:
             return
     try:  # `models variant` and the running pool may write one file at the same time
-        write_atomically(path, data, durable=True)
+        write_atomically(path, data, mode=mode, durable=True)
     except OSError as error:
         raise storage_error(error, path) from None
 

@@ -96,7 +96,7 @@ class OutageWatch:
             by_key |= {detector.key: detector for detector in connected}
             modified_s = self._modified_time()
             try:
-                write_if_changed(self._file, msgspec.json.encode(list(by_key.values())))
+                write_if_changed(self._file, msgspec.json.encode(list(by_key.values())), 0o600)
             except EdgeError as error:
                 log.debug("Frigate's detectors were not recorded: %s", error)
             if modified_s and self._is_waiting(idle):

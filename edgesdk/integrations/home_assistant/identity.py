@@ -95,7 +95,8 @@ class DeviceIdentity:
             devices[self._base] = claim
             try:
                 if self._file is not None:
-                    write_atomically(self._file, msgspec.json.encode(self._stored), durable=True)
+                    data = msgspec.json.encode(self._stored)
+                    write_atomically(self._file, data, mode=0o600, durable=True)
             except OSError as error:
                 log.warning("%s cannot be written: %s", self._file, error.strerror)
         return self._since

@@ -424,7 +424,7 @@ class Journal:
         data = msgspec.json.encode(_Names(self._channels, self.incarnations))
         self._has_names = False
         try:
-            write_atomically(self._names_path, data)
+            write_atomically(self._names_path, data, mode=0o600)
             self._has_names = True
         except OSError as error:
             self._raise_unless_disk_error(self._names_path, error)

@@ -107,6 +107,6 @@ class ProblemLog:
             return
         self._saved = entries
         try:
-            write_atomically(self._file, msgspec.json.encode(_File(entries=entries)))
+            write_atomically(self._file, msgspec.json.encode(_File(entries=entries)), mode=0o600)
         except OSError as error:
             log.warning("%s cannot be written: %s", self._file, error.strerror)

@@ -166,7 +166,8 @@ class EntryStore:
         assert self.latest is not None
         revisions = revisions_of(self.latest.signed.index())
         takeover = _Takeover(cluster=cluster, site=self.site_id, revisions=revisions)
-        write_atomically(self._takeover_file, msgspec.json.encode(takeover), durable=True)
+        data = msgspec.json.encode(takeover)
+        write_atomically(self._takeover_file, data, mode=0o600, durable=True)
 
     def read_takeover(self) -> _Takeover | None:
         """Returns the note about the node's file, which is read together with that."""

@@ -56,6 +56,6 @@ class NodeRegister:
         self.saved = nodes
         data = msgspec.json.encode(_RegisterFile(nodes=nodes))
         try:
-            write_atomically(self._file, data, durable=True)
+            write_atomically(self._file, data, mode=0o600, durable=True)
         except OSError as error:
             log.warning("%s cannot be written: %s", self._file, error.strerror)

@@ -70,7 +70,8 @@ class OwnerLog:
             periods = self.periods()
             try:
                 if periods:
-                    write_atomically(self._file, msgspec.json.encode(_File(periods=periods)))
+                    data = msgspec.json.encode(_File(periods=periods))
+                    write_atomically(self._file, data, mode=0o600)
             except OSError as error:
                 log.warning("%s cannot be written: %s", self._file, error.strerror)
 
