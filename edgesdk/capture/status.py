@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import inspect
 from enum import Enum
-from typing import Any
 
 import msgspec
 
@@ -34,22 +32,7 @@ class CameraState(str, Enum):
     ENDED = "ended"
 
 
-class _TakesDecodeErrors(msgspec.StructMeta):
-    """Lets the constructor take the former name of ``damaged``, as that of release 0.10 does."""
-
-    def __call__(cls, *args: Any, **fields: Any) -> Any:
-        if "decode_errors" in fields:
-            fields["damaged"] = fields.pop("decode_errors")
-        return super().__call__(*args, **fields)
-
-    @property
-    def __signature__(cls) -> inspect.Signature:
-        signature: inspect.Signature = vars(msgspec.StructMeta)["__signature__"].__get__(cls)
-        former = signature.parameters["damaged"].replace(name="decode_errors")
-        return signature.replace(parameters=[*signature.parameters.values(), former])
-
-
-class CameraStatus(msgspec.Struct, frozen=True, kw_only=True, metaclass=_TakesDecodeErrors):
+class CameraStatus(msgspec.Struct, frozen=True, kw_only=True):
     """An immutable snapshot of a camera's status. Workers send it as a line of JSON."""
 
     state: CameraState = CameraState.CONNECTING

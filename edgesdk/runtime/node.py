@@ -122,8 +122,6 @@ class Node:
 
     host: NodeHost
     inference: InferenceService
-    restoring = False
-    """Always false: :func:`edgesdk.start_node` returns only after deployments are restored."""
 
     def __init__(
         self,
