@@ -133,7 +133,7 @@ def rows_of(answer: Answer, form: InputForm) -> bytes:
 
 
 def _apply_nms(ranked: list[tuple[float, int, _Box]]) -> list[tuple[float, int, _Box]]:
-    """Applies the class-agnostic NMS of Frigate's ``post_process_dfine``."""
+    """Applies the class-agnostic NMS of Frigate's ``post_process_dfine``, as of 0.18."""
     survivors: list[tuple[float, int, _Box]] = []
     for candidate in ranked:
         if len(survivors) < _ROWS and all(
@@ -144,10 +144,10 @@ def _apply_nms(ranked: list[tuple[float, int, _Box]]) -> list[tuple[float, int, 
 
 
 def _overlap(a: _Box, b: _Box) -> float:
-    """Returns the IoU as Frigate computes it: it passes corners to OpenCV's ``NMSBoxes``, which
-    reads the second corner as width and height."""
-    width, height = (min(a[i] + a[i + 2], b[i] + b[i + 2]) - max(a[i], b[i]) for i in (0, 1))
+    """Returns the IoU of two boxes, which are given by their corners."""
+    width, height = (min(a[i + 2], b[i + 2]) - max(a[i], b[i]) for i in (0, 1))
     intersection = max(0.0, width) * max(0.0, height)
     if not intersection:
         return 0.0
-    return intersection / (a[2] * a[3] + b[2] * b[3] - intersection)
+    areas = sum((box[2] - box[0]) * (box[3] - box[1]) for box in (a, b))
+    return intersection / (areas - intersection)

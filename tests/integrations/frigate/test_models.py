@@ -26,6 +26,7 @@ from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.models.preprocess import Geometry, ResizedImage
 from edgesdk.runtime.models.manager import open_sessions
 from edgesdk.testing.models import TfliteWriter, onnx_file
+from edgesdk.values import Detections
 from tests.backends import chips, edgetpu
 
 Floats = NDArray[np.float32]
@@ -194,6 +195,14 @@ def test_a_model_type_gives_frigates_rows(
     x1, y1, x2, y2 = corners(OBJECTS[:2]).T
     expected[:2] = np.column_stack([OBJECTS[:2, 4], OBJECTS[:2, 5], y1, x1, y2, x2])
     assert response(registry, card, form, "onnxruntime") == pytest.approx(expected, abs=1e-5)
+
+
+def test_neighbours_whose_boxes_do_not_touch_survive_the_nms_of_dfine() -> None:
+    boxes = np.array([[x, 100, x + 30, 200] for x in (120, 160, 200, 202)], np.float32)
+    scores = np.array([0.9, 0.85, 0.8, 0.7], np.float32)
+    found = Detections(boxes, scores, np.zeros(4, np.int32), ("person",) * 4)
+    rows = rows_of(Answer(found), InputForm("dfine", 320, 320, True, "float32", 255))
+    assert np.frombuffer(rows, np.float32).reshape(20, 6)[:4, 1].tolist() == [*scores[:3], 0]
 
 
 def response(registry: ModelRegistry, card: ModelCard, form: InputForm, backend: str) -> Floats:
