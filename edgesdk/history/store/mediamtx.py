@@ -6,7 +6,6 @@ this machine's. The formats are those of ``internal/recordstore`` in MediaMTX 1.
 
 from __future__ import annotations
 
-import logging
 import os
 import re
 import struct
@@ -21,8 +20,6 @@ from edgesdk.history.video.reader import open_video
 from edgesdk.support.time_units import SECOND
 
 __all__ = ["MAX_OFFSET_NS", "ZONE_VARIABLE", "Segment", "parse_name", "start_times"]
-
-log = logging.getLogger(__name__)
 
 ZONE_VARIABLE = "EDGESDK_RECORDINGS_TZ"
 MAX_OFFSET_NS = 14 * 3600 * SECOND
@@ -72,18 +69,16 @@ def start_times(segments: Sequence[Segment]) -> list[int]:
 
     A name without a zone is read in the zone that ``EDGESDK_RECORDINGS_TZ`` names. Otherwise the
     zone comes from the file's header, from its modification time, or from the nearest segment that
-    has either. Without any evidence it is this machine's, with a warning. Raises UsageError for an
-    unknown zone.
+    has either. Raises UsageError without any evidence, and for an unknown zone.
     """
     unzoned_segments = [segment for segment in segments if not segment.exact]
     zone = _stated_zone()
     known_offsets_ns = {} if zone else _evidence(unzoned_segments)
     if unzoned_segments and not known_offsets_ns and not zone:
-        log.warning(
-            "the time zone of recordings such as %s is unknown, so this machine's is assumed; if "
-            "MediaMTX runs in another, set %s, for example to UTC",
-            unzoned_segments[0].path,
-            ZONE_VARIABLE,
+        raise UsageError(
+            f"the time zone of recordings such as {unzoned_segments[0].path} is unknown, as "
+            f"happens if they are copied without their times; set {ZONE_VARIABLE} to MediaMTX's "
+            "zone, such as Europe/Berlin, or UTC for its container"
         )
 
     def offset_ns(segment: Segment) -> int:

@@ -84,14 +84,14 @@ def test_a_copy_takes_the_zone_of_its_neighbour(tmp_path):
     assert list(read(tmp_path)[1]["utc_ns"][::FRAMES]) == [NOON_NS, NOON_NS + HOUR_NS]
 
 
-def test_without_evidence_it_warns_and_a_stated_zone_corrects_the_index(
-    tmp_path, monkeypatch, caplog
-):
+def test_without_evidence_it_refuses_and_a_stated_zone_corrects_the_index(tmp_path, monkeypatch):
     for hour in (11, 12, 13):  # all copied at one moment, which fits a zone for each
         record(tmp_path, f"door/2026-01-15_{hour}-00-05-000000.mp4", began=NOON)
     hours = [NOON_NS + n * HOUR_NS for n in (-2, -1, 0, 1)]
+    with pytest.raises(UsageError, match=f"is unknown, .* set {ZONE_VARIABLE}"):
+        read(tmp_path)
+    monkeypatch.setenv(ZONE_VARIABLE, "Europe/Berlin")
     assert list(read(tmp_path)[1]["utc_ns"][::FRAMES]) == hours[:3]
-    assert ZONE_VARIABLE in caplog.text
     monkeypatch.setenv(ZONE_VARIABLE, "UTC")
     assert list(read(tmp_path)[1]["utc_ns"][::FRAMES]) == hours[1:]
     monkeypatch.setenv(ZONE_VARIABLE, "Europe/Berlim")
