@@ -186,6 +186,18 @@ def test_a_plugin_that_fails_is_named(tmp_path, program, keys, message):
     assert "s3cret" not in str(raised.value)
 
 
+def test_a_plugin_that_fails_in_a_terminal_is_named(tmp_path, monkeypatch):
+    user = plugin(tmp_path, "sys.exit('sign in first')")
+    controller, device = os.openpty()
+    with open(controller, "rb", 0) as screen, open(device, "w") as terminal:
+        with monkeypatch.context() as patch:
+            for stream in "stdin", "stdout", "stderr":
+                patch.setattr(sys, stream, terminal)
+            with pytest.raises(KubernetesError, match=r"credential plugin \./plugin has failed"):
+                connect(tmp_path, {"server": "http://127.0.0.1:1"}, user)
+        assert screen.read(7) == b"sign in"
+
+
 def test_empty_and_leftover_keys_are_read_as_kubectl_does(serve, tmp_path):
     server = serve()
     (tmp_path / "token").write_text("new")

@@ -158,6 +158,8 @@ def _plugin_credentials(user: ConfigNode, cluster: ConfigNode) -> dict[str, str]
         raise KubeconfigError(f"{name} cannot be run: {error.strerror}; {hint}") from None
     except ConfigException as error:
         raise KubeconfigError(f"{name} has failed: {str(error)[-300:]}") from None
+    except AttributeError:  # the library's own error, if a failed plugin has written to a terminal
+        raise KubeconfigError(f"{name} has failed; see its output above") from None
 
     fields = {"token": status.get("token")}
     for part in "Certificate", "Key":
