@@ -160,9 +160,9 @@ def test_both_outputs_have_the_sensors_whole_view(monkeypatch, sensor, mode, vid
     assert (configuration["main"]["size"], configuration["lores"]["size"]) == (video, small)
 
 
-def detect_with(example, tmp_path, intrinsics, *outputs):
+def detect_with(example, tmp_path, intrinsics, *outputs, name="network.rpk"):
     """Runs the example with a network. Returns the camera, and each frame's rows or None."""
-    network = tmp_path / "network.rpk"
+    network = tmp_path / name
     network.write_text(json.dumps(intrinsics))
     camera = MockPicamera2("imx500")
     lists = []
@@ -213,6 +213,13 @@ def test_the_intrinsics_describe_the_outputs(monkeypatch, tmp_path, intrinsics, 
     intrinsics = {"labels": LABELS, **intrinsics}
     _, lists = detect_with(load(monkeypatch), tmp_path, intrinsics, [[box], [0.9], [number]])
     assert lists == [[("car", LORES_BOX)]]
+
+
+def test_a_published_yolo_file_has_the_classes_of_coco(monkeypatch, tmp_path):
+    tensors = [[[160, 80, 320, 240]] * 2, [0.9, 0.8], [0, 16], [2]]
+    name = "imx500_network_yolo11n_pp.rpk"
+    _, lists = detect_with(load(monkeypatch), tmp_path, None, tensors, name=name)
+    assert lists == [[("person", LORES_BOX), ("dog", LORES_BOX)]]
 
 
 def test_constants_replace_missing_intrinsics(monkeypatch, tmp_path):

@@ -11,6 +11,7 @@ from __future__ import annotations
 import sys
 import time
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -19,6 +20,7 @@ from picamera2 import CompletedRequest, MappedArray, Picamera2
 from picamera2.encoders import H264Encoder, LibavH264Encoder
 from picamera2.outputs import Output
 
+import edgesdk
 from edgesdk.core.packets import PacketWriter
 from edgesdk.core.results import Result, ResultReader
 from edgesdk.core.ring import (
@@ -48,6 +50,10 @@ LABELS: list[str] | None = None  # by class number
 BBOX_NORMALIZATION: bool | None = None  # True if boxes are in pixels of the network's input
 BBOX_ORDER: str | None = None  # "yx" or "xy"
 
+# The publisher's YOLO files have no intrinsics. They detect COCO's 80 classes, with "xy" in pixels.
+PUBLISHED_YOLO = "imx500_network_yolo"
+COCO_FILE = Path(edgesdk.__file__).parent / "models" / "catalogue" / "coco.txt"  # "id name" lines
+
 MIN_SCORE = 0.1  # the node continues tracks with such scores
 MAX_FRACTION = 8  # a larger coordinate must be in pixels
 UNUSED_LABELS = ("", "-")
@@ -76,6 +82,11 @@ class SensorDetector:
         if intrinsics.task not in (None, "object detection") or intrinsics.postprocess:
             purpose = intrinsics.postprocess or intrinsics.task
             raise NetworkError(f"cannot parse the {purpose} outputs of {path}; {USE_SUPPORTED}")
+
+        if not intrinsics.labels and Path(path).name.startswith(PUBLISHED_YOLO):
+            lines = COCO_FILE.read_text().splitlines()
+            intrinsics.labels = [line.partition(" ")[2] for line in lines]
+            intrinsics.bbox_normalization, intrinsics.bbox_order = True, "xy"
 
         labels = intrinsics.labels or []
         if intrinsics.ignore_dash_labels:  # the class numbers then skip these entries
