@@ -87,6 +87,11 @@ class CaptureSupervisor:
         self._tick_s = TICK_SECONDS
         self._thread = threading.Thread(target=self._run, name="capture", daemon=True)
 
+    def await_ended_rings(self) -> None:
+        """Treats a ``ring:`` camera whose writer has ended the stream as reconnecting, and not as
+        ended, because firmware may be started again."""
+        self._services.awaits_ended_rings = True
+
     def add(
         self,
         name: str,

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from edgesdk.node import RunningNode
+    from edgesdk.runtime import Node
     from edgesdk.runtime.agent import Agent
     from edgesdk.support.records import RunSummary
 
@@ -159,7 +160,7 @@ def run_agent(
                 buffer_results=False,
                 progress=manager.starting,
                 cancel=interrupts.requested,
-                before_start=lambda node: node.allow_unserved_start(),
+                before_start=_run_unattended,
             )
         )
 
@@ -199,6 +200,12 @@ def run_agent(
 
     close_errors = started_nodes[0].node.close_errors if started_nodes else ()
     _report_end(final_summary, close_errors, as_json=as_json, is_quiet=for_owners)
+
+
+def _run_unattended(node: Node) -> None:
+    """Makes *node* wait for what a program that embeds one would rather be told of."""
+    node.allow_unserved_start()
+    node.supervisor.await_ended_rings()
 
 
 def _set_up_logging(*, verbose: bool, for_owners: bool) -> None:

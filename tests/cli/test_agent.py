@@ -7,13 +7,17 @@ import os
 import signal
 import socket
 import subprocess
+import time
 import urllib.request
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
+from edgesdk.core.ring import FrameProperties, PixelFormat, RingWriter
 from edgesdk.support.listen import free_port
 from tests.waiting import PATIENCE
 
@@ -283,3 +287,36 @@ def _get(port: int, what: str) -> str:
             return str(answer.read().decode())
     except OSError:
         return ""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("unlinks", [False, True])
+def test_a_ring_is_read_again_after_its_firmware_has_ended_it(
+    agent: Agent, wait_for: Any, unlinks: bool
+) -> None:
+    ring = f"test.agent.{os.getpid()}"
+    image = np.zeros((96, 128, 3), np.uint8)
+    port = free_port()
+    web = f'[web]\nmonitoring = "127.0.0.1:{port}"'
+    agent.write({"a": f"ring:{ring}"}, {"bright": ["a"]}, web)
+    process = agent.start()
+
+    def has_new_results(writer: RingWriter, before: int) -> bool:
+        times = time.monotonic_ns(), time.time_ns()
+        writer.publish(image, FrameProperties(128, 96, PixelFormat.BGR, 3 * 128, *times))
+        return len(agent.sequences("a")) > before + 5
+
+    def has_seen_the_end() -> bool:
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics") as metrics:
+            return b'camera_state{camera="a",state="reconnecting"} 1' in metrics.read()
+
+    try:
+        for _ in range(2):
+            with RingWriter(ring, slot_bytes=image.nbytes) as writer:
+                wait_for(partial(has_new_results, writer, len(agent.sequences("a"))), "results")
+                writer.end()
+                wait_for(has_seen_the_end, "the end of the stream")
+                writer.close(unlink=unlinks)
+        end(process)
+    finally:
+        Path("/dev/shm", f"edgesdk.ring.{ring}").unlink(missing_ok=True)

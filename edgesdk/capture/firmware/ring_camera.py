@@ -6,12 +6,14 @@ import contextlib
 import selectors
 from typing import Any
 
+from msgspec.structs import replace
+
 from edgesdk.capture.demand import FrameDemand
 from edgesdk.capture.firmware.combined_status import with_main_stream
 from edgesdk.capture.firmware.ring_monitor import RingMonitor
 from edgesdk.capture.firmware.ring_watch import RingWatch
 from edgesdk.capture.source import Source
-from edgesdk.capture.status import CameraStatus
+from edgesdk.capture.status import CameraState, CameraStatus
 from edgesdk.capture.supervised.camera import SupervisedCamera
 from edgesdk.capture.supervised.worker_camera import NO_FRAMES, CaptureServices, WorkerCamera
 
@@ -38,6 +40,7 @@ class RingCamera(SupervisedCamera):
         super().__init__(name, source, source.location, services.on_state)
         self.monitor = RingMonitor(source.location, source.timeout)
         self._announcer = announcer
+        self._services = services
         self._is_recorded = bool(worker_settings["record"])
         self.main_stream: WorkerCamera | None = None
         if source.main_stream is not None:
@@ -61,7 +64,11 @@ class RingCamera(SupervisedCamera):
         self._announcer.start(self.ring)
 
     def tend(self, now: float, own_stall_s: float) -> None:
-        self.set_status(self.monitor.poll(now, self.status))
+        status = self.monitor.poll(now, self.status)
+        if status.state is CameraState.ENDED and self._services.awaits_ended_rings:
+            reason = f"{status.reason}; waiting for its next frame"
+            status = replace(status, state=CameraState.RECONNECTING, reason=reason)
+        self.set_status(status)
         self.log.note_recording(self.status, now)
 
     def seconds_until_due(self, now: float) -> float:

@@ -43,7 +43,7 @@ NO_FRAMES = FrameDemand(rates=())
 """A worker that only records under this demand buffers its packets, and decodes them on request."""
 
 
-@dataclass(frozen=True)
+@dataclass
 class CaptureServices:
     """Holds what the cameras of one supervisor share.
 
@@ -52,6 +52,7 @@ class CaptureServices:
         selector: The data of each key is the call that reads its descriptor.
         fork_server: Used only by the supervisor's thread: the kernel kills a child when the
             thread that started it exits.
+        awaits_ended_rings: See :meth:`CaptureSupervisor.await_ended_rings`.
     """
 
     on_state: StateCallback | None
@@ -59,6 +60,7 @@ class CaptureServices:
     selector: selectors.BaseSelector
     fork_server: ForkServer
     moved_cameras: MovedCameras = field(default_factory=MovedCameras)
+    awaits_ended_rings: bool = False
 
 
 class WorkerCamera(SupervisedCamera):

@@ -538,11 +538,16 @@ class CameraFeed:
         return IDLE_POLL_NS if self._producer.reports_first_frame else _LONG_MISSING_POLL_NS
 
     def _is_ring_orphaned(self, status: CameraStatus) -> bool:
-        """Returns whether the worker has moved to a new ring, and the open one is exhausted.
+        """Returns whether the writer has left the open ring, and that is exhausted.
 
-        If someone has removed the ring, its reader is not told of the new one.
+        A reader is not told of a new ring if someone else has removed its own, or if firmware has
+        ended the stream before removing it.
         """
-        if not self._is_tagged or self._ring_position is None or self.reader is None:
+        if self.reader is None:
+            return False
+        if self._source.kind is Kind.RING and status.state is not CameraState.ENDED:
+            return self.reader.stale and self.reader.ended
+        if not self._is_tagged or self._ring_position is None:
             return False
         return status.incarnation > self._ring_position.epoch and self._has_read_all()
 
