@@ -404,6 +404,11 @@ class _Drafting:
                 lines.append(f"scale = {_toml(facts.scale or 255.0)}")
             elif not facts.mean and not is_from_zoo:
                 lines += self._usual_scale(decoding)
+
+        is_stated = facts.mean or facts.scale or facts.yolo or (is_openvino_ir and is_from_zoo)
+        is_listed = any(re.match(r"inputs\.[\w ]*scale", doubt) for doubt in self._doubtful)
+        if image.dtype.startswith("float") and not is_stated and not is_listed:
+            self._doubtful.append(_SCALE_GUESS)
         lines += [*quantised_lines, ""]
         return lines + self._constant_inputs()
 
@@ -479,13 +484,13 @@ class _Drafting:
             lines = ["scale = 255.0"]
         else:  # PyTorch's classifiers, and MMDetection's and DETR's detectors
             lines = [f"mean = {_toml(IMAGENET.mean)}", f"scale = {_toml(IMAGENET.scale)}"]
-        self._doubtful.append(
-            "inputs.mean and scale (the file has none, so common values are assumed; if few "
-            "objects are detected, try scale = 255, mean = 127.5 with scale = 127.5, or neither)"
-        )
         return lines
 
 
+_SCALE_GUESS = (
+    "inputs.mean and scale (the file has none, so common values are assumed; if few objects are "
+    "detected, try scale = 255, mean = 127.5 with scale = 127.5, or neither)"
+)
 _IMAGE_DTYPES = ("uint8", "int8", "float16", "float32")  # a model gets others all the same
 _KNOWN_PRECISIONS = ("fp32", "fp16", "bf16", "int8", "int4", "mixed")
 

@@ -60,7 +60,7 @@ WITH_SCORES = queries([0.01, 0.02], [*BOX, 0.01, 0.9])
         (WITH_CLASS, OLDER_RT_DETR, []),
         (WITH_SCORES, OLDER_RT_DETR, []),
         (WITH_CLASS, YOLO, ["decode.columns"]),
-        (WITH_CLASS, {}, ["decode.columns", "labels"]),
+        (WITH_CLASS, {}, ["decode.columns", "labels", "inputs.mean"]),
         (WITH_SCORES, YOLO, ["inputs.resize"]),
     ],
 )

@@ -310,6 +310,13 @@ def test_a_detector_finds_the_object_at_its_position(tmp_path: Path, name: str, 
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("name", [name for name, (_, stated, _) in DETECTORS.items() if not stated])
+def test_a_scale_that_the_file_does_not_state_is_listed_once(tmp_path: Path, name: str) -> None:
+    _, draft = write_draft(build_onnx(tmp_path / "m.onnx", DETECTORS[name][0]))
+    assert sum("scale" in doubt.partition("(")[0] for doubt in draft.doubtful) == 1
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "shape", "seen"),
     [

@@ -267,7 +267,7 @@ def test_an_ir_provides_its_model_api_metadata(tmp_path: Path, on_every_backend:
 
 def test_an_ir_without_rt_info_is_a_draft_without_labels(tmp_path: Path) -> None:
     draft = draft_card(ir_of_detections(tmp_path / "det.xml", info=False))
-    assert [part.split()[0] for part in draft.doubtful] == ["labels"]
+    assert [part.split()[0] for part in draft.doubtful] == ["labels", "inputs.mean"]
     assert 'colour = "BGR"' in draft.text
 
 
