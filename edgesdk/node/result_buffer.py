@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from edgesdk.config import OutboxConfig
+from edgesdk.errors import UsageError
 from edgesdk.sinks.base import DeliveryReport, RecordWriter, Sink
 from edgesdk.sinks.outbox import Outbox, OutboxEntry, OutboxLimits
 
@@ -34,6 +35,7 @@ class ResultBuffer(Sink):
         super().__init__("results()", _NoWriter(), outbox)
         self._reading = threading.Lock()
         self._warned = False
+        self._is_of_files = False
         self._readers: dict[int, weakref.ref[Iterator[dict[str, Any]]]] = {}  # by thread
         self._expects_reader_until = math.inf
 
@@ -51,11 +53,15 @@ class ResultBuffer(Sink):
         self._expects_reader_until = 0.0
         self._readers.pop(threading.get_ident(), None)
 
-    def read(self, ended: Callable[[], bool], recheck_s: float = 0.05) -> Iterator[dict[str, Any]]:
+    def read(
+        self, ended: Callable[[], bool], recheck_s: float = 0.05, *, is_of_files: bool = False
+    ) -> Iterator[dict[str, Any]]:
         """Yields each record once, oldest first, until none is left and *ended* returns true.
 
         While it waits, it calls *ended* after ``outbox.wake()`` and every *recheck_s* seconds.
+        With *is_of_files*, it raises UsageError once if records were discarded.
         """
+        self._is_of_files = is_of_files
         records = self._records(ended, recheck_s)
         self._readers[threading.get_ident()] = weakref.ref(records)
         self._expects_reader_until = 0.0
@@ -77,6 +83,12 @@ class ResultBuffer(Sink):
         with self._reading:
             if not self._warned and (discarded := self.outbox.counts().discarded):
                 self._warned = True
+                if self._is_of_files:  # their results would look complete
+                    raise UsageError(
+                        f"results(): {discarded} records were discarded before they were read. To "
+                        "lose none, give the files pace=fast, and iterate with `for record in "
+                        "node.results():` right after start_node, without wait() before it"
+                    )
                 log.warning(
                     "results() is behind, and the %d oldest records were discarded; read faster, "
                     "or raise records and megabytes in [outbox]",

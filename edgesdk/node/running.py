@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from edgesdk.capture import Kind
 from edgesdk.config import Config
 from edgesdk.errors import UsageError
 from edgesdk.node.config_source import StartAgain, origin_of
@@ -171,12 +172,17 @@ class RunningNode:
         them the oldest are discarded. While the iterator exists, files with ``pace=fast`` wait for
         it instead. Each record is yielded once, so a later call continues where an earlier one
         stopped. The iterator ends after the last record, once all cameras have ended or the node is
-        closed. It raises EdgeError if the node itself fails.
+        closed. It raises EdgeError if the node itself fails. If all cameras are files and records
+        were discarded, as after :meth:`wait`, it raises UsageError; a later call yields the rest.
         """
         self.node.owner.require()
         if self._buffer is None:
             raise UsageError("this node was started with buffer_results=False")
-        return self._buffer.read(lambda: self.wait(0), _RECHECK_S)
+        sources = self.node.spec.sources.values()
+        is_of_files = bool(sources) and all(
+            source.lossless or (source.kind is Kind.FILE and not source.loop) for source in sources
+        )
+        return self._buffer.read(lambda: self.wait(0), _RECHECK_S, is_of_files=is_of_files)
 
     def wait(self, timeout: float | None = None) -> bool:
         """Waits until all cameras have ended or the node is closed; False after *timeout* seconds.

@@ -6,6 +6,7 @@ import pytest
 
 import edgesdk as edge
 from edgesdk.config import Config, NodeConfig, OutboxConfig
+from edgesdk.errors import UsageError
 
 FRAMES = 60
 CAMERAS = dict.fromkeys("ab", f"synthetic:?width=64&height=64&frames={FRAMES}&pace=fast")
@@ -45,6 +46,9 @@ def test_a_program_that_waits_instead_of_reading_still_ends(tmp_path):
         next(records)
         assert node.wait()
         assert node.results_discarded == 2 * FRAMES - 6
+        with pytest.raises(UsageError, match=rf"{2 * FRAMES - 6} records .* without wait\(\)"):
+            next(records)
+        assert len(list(node.results())) == 5
 
 
 @pytest.mark.slow
