@@ -122,3 +122,19 @@ def test_the_log_names_the_hardware_decoders_that_keep_rules_out(monkeypatch, ca
 
     warn_of_unused_decoders("door", source, is_recorded=True)
     assert "qsv or rkmpp or v4l2m2m is not used: with keep" in caplog.text
+
+
+@pytest.mark.parametrize(("version", "is_used"), [("17.1.0", False), ("18.0.0", True)])
+def test_a_gpu_decodes_a_recorded_camera_only_with_a_pyav_that_keeps_its_places(
+    version, is_used, monkeypatch, caplog
+):
+    cuda = INTERFACES[0]
+    monkeypatch.setattr(av, "__version__", version)
+    monkeypatch.setattr(decoder, "interfaces_here", lambda: [cuda])
+    source = parse_source("rtsp://camera/live?edge.decode=auto")
+    warn_of_unused_decoders("door", source, is_recorded=False)
+    assert not caplog.text
+
+    warn_of_unused_decoders("door", source, is_recorded=True)
+    assert ("cuda is not used: with keep, PyAV 17.1.0" in caplog.text) != is_used
+    assert bool(decoder.obstacle_to_recording(cuda)) != is_used

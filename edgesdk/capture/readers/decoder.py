@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping
+from fractions import Fraction
 from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
@@ -20,6 +21,7 @@ __all__ = [
     "VideoDecoder",
     "configure_decoder",
     "interfaces_here",
+    "obstacle_to_recording",
 ]
 
 log = logging.getLogger(__name__)
@@ -29,6 +31,13 @@ SOFTWARE = "software"
 _MAX_UNDECODED_PACKETS = 32
 # Decoders that report damage only if told to raise errors. The others flag the frame.
 _RAISE_DAMAGE = ("hevc", "mjpeg")
+# What a build of PyAV raises for an interface that it lacks.
+_UNSUPPORTED = (AttributeError, ImportError, NotImplementedError, TypeError, ValueError)
+# Earlier releases drop the `opaque` of a frame that they fetch from a GPU (PyAV issue 2321).
+_PYAV_KEEPS_OPAQUE = 18
+# FFmpeg converts timestamps to microseconds for a V4L2 device and back, and without a time base
+# loses them. With this one, they return unchanged.
+_V4L2_TIME_BASE = Fraction(1, 1_000_000)
 
 
 class Interface(NamedTuple):
@@ -61,21 +70,37 @@ def interfaces_here(root: Path = Path("/")) -> list[Interface]:
     return [interface for interface in INTERFACES if any(devices.glob(interface.device_glob))]
 
 
+def obstacle_to_recording(interface: Interface) -> str:
+    """Returns why *interface* cannot decode a camera that is recorded; empty if it can."""
+    import av
+
+    if interface.suffix:  # only FFmpeg's own decoders map frames to their packets
+        return "with keep, a decoder must tell each frame's place in the recording"
+    if int(av.__version__.partition(".")[0]) < _PYAV_KEEPS_OPAQUE:
+        return (
+            f"with keep, PyAV {av.__version__} loses each frame's place in the recording; that "
+            f"needs PyAV {_PYAV_KEEPS_OPAQUE} or later, and so Python 3.11 or later"
+        )
+    return ""
+
+
 def warn_of_unused_decoders(camera: str, source: Source, *, is_recorded: bool) -> None:
     """Logs the hardware decoders that ``decode = "auto"`` does not try for *camera*."""
     needs_no_decoder = source.is_raw() and source.input_format not in ("h264", "hevc")
     if source.decode != "auto" or needs_no_decoder:
         return
 
-    if source.substream is not None or source.idle:
-        unused = interfaces_here()
-        reason = "with substream or idle, frames are decoded only on demand"
-    else:
-        unused = [interface for interface in interfaces_here() if interface.suffix and is_recorded]
-        reason = "with keep, a decoder must tell each frame's place in the recording"
-    if unused:
-        names = " or ".join(interface.name for interface in unused)
-        log.warning("camera %s: hardware decoding by %s is not used: %s", camera, names, reason)
+    names_by_reason: dict[str, list[str]] = {}
+    for interface in interfaces_here():
+        reason = obstacle_to_recording(interface) if is_recorded else ""
+        if source.substream is not None or source.idle:
+            reason = "with substream or idle, frames are decoded only on demand"
+        if reason:
+            names_by_reason.setdefault(reason, []).append(interface.name)
+
+    for reason, names in names_by_reason.items():
+        unused = " or ".join(names)
+        log.warning("camera %s: hardware decoding by %s is not used: %s", camera, unused, reason)
 
 
 class VideoDecoder:
@@ -199,11 +224,13 @@ class VideoDecoder:
             context.codec_tag = software.codec_tag
             context.width = software.width
             context.height = software.height
+            if interface.name == "v4l2m2m":
+                context.pkt_timebase = _V4L2_TIME_BASE  # PyAV 17 lacks it
             self._prepare(context)
             context.options = {**context.options, **interface.options}
             context.open()
-        except (av.error.FFmpegError, ImportError, TypeError, ValueError, NotImplementedError) as e:
-            log.info("%s cannot decode %s on this machine: %s", interface.name, codec, e)
+        except (av.error.FFmpegError, *_UNSUPPORTED) as error:
+            log.info("%s cannot decode %s on this machine: %s", interface.name, codec, error)
             return None
         return cast("VideoCodecContext", context)
 

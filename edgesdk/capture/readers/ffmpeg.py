@@ -37,6 +37,7 @@ from edgesdk.capture.readers.decoder import (
     VideoDecoder,
     configure_decoder,
     interfaces_here,
+    obstacle_to_recording,
 )
 from edgesdk.capture.readers.demuxer import nanoseconds, open_demuxer
 from edgesdk.capture.readers.ffmpeg_open import (
@@ -227,8 +228,8 @@ class FFmpegReader:
         # The quantisation of MJPEG is read from its headers, and its damage from the decoder.
         may_use_hardware = self._codec != "mjpeg" and not self._is_copying
         interfaces = interfaces_here() if self._source.decode == "auto" and may_use_hardware else []
-        if is_recorded:  # only FFmpeg's own decoders map frames to their packets
-            interfaces = [interface for interface in interfaces if not interface.suffix]
+        if is_recorded:
+            interfaces = [one for one in interfaces if not obstacle_to_recording(one)]
 
         context = self._stream.codec_context
         if not keys_only:
