@@ -38,6 +38,7 @@ from edgesdk.inference import (
 )
 from edgesdk.inference.discovery import declared_devices
 from edgesdk.inference.model_file import ModelFile, check_size, model_files
+from edgesdk.support.listen import is_loopback_url
 
 # A response is float32 [_ROWS, _COLUMNS].
 _ROWS = 20
@@ -95,7 +96,11 @@ class ZmqServers(BaseBackend):
         return replace(probe, detail="no detection server is configured", next_step=step)
 
     def devices(self) -> list[Device]:
-        return [Device(address, "other", address) for address in declared_devices(self.name)]
+        devices = []
+        for address in declared_devices(self.name):
+            is_here = address.startswith("ipc://") or is_loopback_url(address)
+            devices.append(Device(address, "other", address, is_remote=not is_here))
+        return devices
 
     def supports(self, model: ModelFile, device: str) -> Support:
         if model.decode not in _MODEL_TYPES:

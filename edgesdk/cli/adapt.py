@@ -95,6 +95,7 @@ def adapt(
     from edgesdk.cli.display import progress_display
     from edgesdk.cli.site_time import settings_in_site_time
     from edgesdk.history.tuning.adapt_model import adapt_model
+    from edgesdk.inference.discovery import excluding_remote_devices
 
     if pictures < 10:
         raise UsageError(f"--frames is {pictures}; expected 10 or more")
@@ -113,7 +114,8 @@ def adapt(
     settings = settings_in_site_time(config)
     if not undo and not confirm:
         os.nice(10)  # Live cameras have priority. Threads started later inherit this.
-    with progress_display(as_json) as show_progress:
+    stays_on_node = settings.stays_on_node(camera.partition("=")[0])
+    with excluding_remote_devices(stays_on_node), progress_display(as_json) as show_progress:
         document = adapt_model(
             settings,
             name,

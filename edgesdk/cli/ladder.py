@@ -68,6 +68,7 @@ def ladder(
     from edgesdk.cli.site_time import settings_in_site_time
     from edgesdk.history.store.spans import parse_span
     from edgesdk.history.tuning.camera_ladders import measure_ladders
+    from edgesdk.inference.discovery import excluding_remote_devices
     from edgesdk.node.host.settings import named_cameras, parse_params
     from edgesdk.support.records import print_line
 
@@ -79,7 +80,8 @@ def ladder(
     name, equals_sign, _ = camera.partition("=")
     span = parse_span(since, until)
     source = named_cameras([camera])[name] if equals_sign else span
-    with progress_display(as_json) as show_progress:
+    stays_on_node = settings.stays_on_node(name)
+    with excluding_remote_devices(stays_on_node), progress_display(as_json) as show_progress:
         ladders, file = measure_ladders(
             settings,
             application,

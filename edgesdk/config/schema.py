@@ -645,6 +645,10 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         """Returns whether a camera without its own ``search`` is indexed."""
         return self.history is not None and self.history.search
 
+    def stays_on_node(self, camera: str) -> bool:
+        """Returns whether *camera* is configured with ``frames = "node"``."""
+        return camera in self.cameras and self.cameras[camera].frames == "node"
+
     def is_searched(self, camera: CameraConfig) -> bool:
         """Returns whether the events of *camera* are indexed."""
         return self.searches_all if camera.search is None else camera.search

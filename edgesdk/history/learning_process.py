@@ -46,9 +46,10 @@ class LearningProcess:
         self._child: Child | None = None
         self._is_closed = False
 
-    def start(self, node: NodeConfig, camera: str) -> None:
-        """Starts a run with the settings of *node*. Raises UsageError while another one lasts."""
-        request = msgspec.msgpack.encode((os.fsencode(self._root), node, camera))
+    def start(self, config: Config, camera: str) -> None:
+        """Starts a run with the node's *config*. Raises UsageError while another one lasts."""
+        fields = os.fsencode(self._root), config.node, camera, config.stays_on_node(camera)
+        request = msgspec.msgpack.encode(fields)
         with self._lock:
             if self.latest.step:
                 raise UsageError(
@@ -92,21 +93,25 @@ def _learn(request: bytes) -> bytes:
     """Runs in the subprocess. It replies with its progress, and with nothing once it is done."""
     signal_on_parent_exit(signal.SIGKILL)
     from edgesdk.history.tuning.adapt_model import adapt_model
+    from edgesdk.inference.discovery import excluding_remote_devices
 
     def report_progress(step: str, share: float | None) -> None:
         send_reply(msgspec.json.encode((step or "learning", share)))
 
-    kind = tuple[bytes, NodeConfig, str]
-    folder, node, camera = msgspec.msgpack.decode(request, type=kind, dec_hook=read_value)
-    adapt_model(
-        Config(node=node),
-        None,
-        camera,
-        since=_SINCE,
-        until=_UNTIL,
-        max_frames=_MAX_FRAMES,
-        history=Path(os.fsdecode(folder)),
-        teacher="none",
-        progress=report_progress,
+    kind = tuple[bytes, NodeConfig, str, bool]
+    folder, node, camera, stays_on_node = msgspec.msgpack.decode(
+        request, type=kind, dec_hook=read_value
     )
+    with excluding_remote_devices(stays_on_node):
+        adapt_model(
+            Config(node=node),
+            None,
+            camera,
+            since=_SINCE,
+            until=_UNTIL,
+            max_frames=_MAX_FRAMES,
+            history=Path(os.fsdecode(folder)),
+            teacher="none",
+            progress=report_progress,
+        )
     return b""

@@ -162,7 +162,7 @@ class MarkOperations:
         if self._node is None or self._process is None or not self._access.is_configured(camera):
             raise UsageError(f"{camera} is not a camera of this node now; use edgesdk models adapt")
         if request.action == "learn":
-            self._process.start(self._node.config.node, camera)
+            self._process.start(self._node.config, camera)
             return
 
         run = self._process.latest
@@ -179,7 +179,7 @@ class MarkOperations:
                 unmark(self._archive, camera, [request.mark])
             status = self._describe(camera, "")
             if status.marks or status.updates:
-                self._process.start(self._node.config.node, camera)
+                self._process.start(self._node.config, camera)
 
 
 def _misspelt_class(label: str, classes: Iterable[str]) -> str:

@@ -449,12 +449,17 @@ class LiveHistory(BlankHistory):
         cameras = [name for name, folder in self._recorded.items() if Path(folder).name == name]
         reduced_config = Config(
             node=self._config.node,
-            cameras={name: CameraConfig(uri="synthetic:") for name in cameras},
+            cameras={name: _without_source(self._config, name) for name in cameras},
         )
         request = os.fsencode(self.root), reduced_config, encode_entries(self._config.apps)
         child = Child("edgesdk.history.tuning.idle_work:run", priority="idle", share_stderr=True)
         child.start(msgspec.msgpack.encode(request))
         return child
+
+
+def _without_source(config: Config, camera: str) -> CameraConfig:
+    stays_on_node = config.stays_on_node(camera)
+    return CameraConfig(uri="synthetic:", frames="node" if stays_on_node else "cluster")
 
 
 @contextmanager

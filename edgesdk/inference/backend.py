@@ -89,13 +89,15 @@ class Device:
     """Describes a device of a backend.
 
     *name* is the backend's name for it, such as ``CPU``. *pci* is its PCI address, such as
-    ``0000:01:00.0``, if the runtime reports one.
+    ``0000:01:00.0``, if the runtime reports one. A device that *is_remote* is on another machine,
+    and gets no frames of a camera with ``frames = "node"``.
     """
 
     name: str
     kind: Literal["cpu", "gpu", "npu", "tpu", "other"]
     full_name: str = ""
     pci: str = ""
+    is_remote: bool = False
 
     def chip(self, backend: str) -> str:
         """Returns the physical device's name, which is the same in every backend that offers it."""

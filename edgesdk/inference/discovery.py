@@ -15,7 +15,7 @@ from importlib.metadata import Distribution, EntryPoint, entry_points
 from pathlib import Path
 
 from edgesdk.errors import BackendError, BackendUnavailable, Reason
-from edgesdk.inference.backend import API, Backend, Probe
+from edgesdk.inference.backend import API, Backend, Device, Probe
 
 GROUP = "edgesdk.backends"
 ALLOW = "EDGESDK_BACKENDS"
@@ -65,6 +65,7 @@ class BackendEntry:
 
 _registered: dict[str, Backend] = {}
 _declared: tuple[str, ...] = ()
+_excludes_remote = False
 _assumed: ContextVar[tuple[str, ...]] = ContextVar("assumed_devices")
 
 
@@ -85,6 +86,23 @@ def assume_devices(devices: Sequence[str]) -> Iterator[None]:
         yield
     finally:
         _assumed.reset(token)
+
+
+@contextmanager
+def excluding_remote_devices(is_excluded: bool) -> Iterator[None]:
+    """Keeps models off other machines' devices during the block, if that *is_excluded*. It holds
+    for the whole process, so it is for one that works on a single camera."""
+    global _excludes_remote
+    before, _excludes_remote = _excludes_remote, is_excluded
+    try:
+        yield
+    finally:
+        _excludes_remote = before
+
+
+def may_use(device: Device) -> bool:
+    """Returns False for a device that :func:`excluding_remote_devices` excludes."""
+    return not (device.is_remote and _excludes_remote)
 
 
 def all_declared_devices() -> list[str]:

@@ -281,7 +281,7 @@ class ExecutorPool:
                     terms = _terms(plan, stage, camera.frames, self._privacy)
                     port = Port(NO_STREAM, 1, operator, terms=terms, exact=terms.exact)
                     ports[stage.index] = port
-        return ports
+        return {index: replace(port, camera=graph.camera) for index, port in ports.items()}
 
     def connect_archive(
         self, plan: ExecutionPlan, graph: StageGraph, models: Mapping[str, LoadedModel]

@@ -212,6 +212,7 @@ class InferenceService:
         request.terms = port.terms
         request.exact = port.exact
         request.holds_frame = holds_frame
+        request.stays_here = self.privacy.stays_on_node(port.camera)
         if port.smaller_queues and isinstance(images[0], SparseImage):
             self._submit_mosaic(request, port.smaller_queues)
         else:

@@ -34,6 +34,10 @@ class CameraPrivacy:
         setting = (self._last_known if in_flight else self._current).get(camera)
         return setting == "cluster" or (setting == "site" and site == self._site)
 
+    def stays_on_node(self, camera: str) -> bool:
+        """Returns whether *camera* has ``frames = "node"``, or had that when it was removed."""
+        return self._last_known.get(camera) == "node"
+
     def is_restricted(self, camera: str) -> bool:
         """Returns whether *camera* is or was this node's, and not every node may see it."""
         return camera in self._last_known and not self.allows(camera, None, in_flight=True)

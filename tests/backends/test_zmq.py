@@ -78,3 +78,11 @@ def test_a_model_that_the_protocol_has_no_word_for_is_refused(
     model = ModelFile.of(known.cnn, **{**CARD, "decode": "classify"})
     with pytest.raises(ModelUnsupported, match="not support models of kind 'classify'"):
         open_session(backends_zmq.backend(), model)
+
+
+def test_only_a_server_beyond_loopback_is_remote(monkeypatch: pytest.MonkeyPatch) -> None:
+    here = ["tcp://127.0.0.1:5555", "tcp://localhost:5555", "tcp://[::1]:5555", "ipc:///run/a"]
+    elsewhere = ["tcp://mac.invalid:5555", "tcp://192.0.2.1:5555"]
+    monkeypatch.setenv("EDGESDK_DEVICES", ",".join(f"zmq:{one}" for one in here + elsewhere))
+    devices = backends_zmq.backend().devices()  # which connects to none
+    assert [device.name for device in devices if device.is_remote] == elsewhere

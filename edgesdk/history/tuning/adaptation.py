@@ -20,12 +20,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.capture.readers.geometry import CameraGeometry
-from edgesdk.config import NodeConfig
+from edgesdk.config import Config
 from edgesdk.errors import CaptureError, EdgeError, UsageError
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.frame_annotations import Verdict, read_verdicts
 from edgesdk.history.video.frames import pixels_of
 from edgesdk.history.video.reader import open_video, upright_pixels
+from edgesdk.inference.discovery import excluding_remote_devices
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.models.postprocess.boxes import overlaps
 from edgesdk.models.registry import quality_of
@@ -436,10 +437,11 @@ def _samples_for(head: ScoreHead | None, samples: Sequence[LabelledFrame]) -> li
     return [sample for sample in samples if sample.bright == uses_brightened]
 
 
-def judge_trials(root: Path, node: NodeConfig) -> None:
+def judge_trials(root: Path, config: Config) -> None:
     """Evaluates all heads on trial, using their cameras' newer recordings in the history folder
     *root*.
     """
+    node = config.node
     state = state_directory(node)
     registry = ModelRegistry(cache_directory(node))
     archive = Archive(root)
@@ -453,7 +455,10 @@ def judge_trials(root: Path, node: NodeConfig) -> None:
                 samples = recorded_samples(
                     archive, file.stem, since_ns, time.time_ns(), _TRIAL_FRAMES
                 )
-                with closing(open_sessions(registry, node)) as loader:
+                with (
+                    excluding_remote_devices(config.stays_on_node(file.stem)),
+                    closing(open_sessions(registry, node)) as loader,
+                ):
                     result = learn(adapted, card, teacher_of(card, registry), loader, samples)
             except EdgeError as error:
                 log.info("%s on %s stays on trial: %s", adapted.name, file.stem, error)

@@ -23,6 +23,7 @@ from edgesdk.history.replay.runner import replay_node
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.tuning.adaptation import judge_trials
 from edgesdk.history.tuning.ladder import Excerpt, LadderSearch
+from edgesdk.inference.discovery import excluding_remote_devices
 from edgesdk.runtime import Node
 from edgesdk.runtime.loader import decode_entries
 from edgesdk.runtime.node_spec import resolve, state_directory
@@ -60,8 +61,9 @@ def renew_ladders(root: Path, config: Config) -> None:
 
             search = LadderSearch(app, camera, open_node, config.node, _MAX_FRAMES)
             try:
-                if not search.is_done():
-                    write_ladders(state, camera, search.run())
+                with excluding_remote_devices(config.stays_on_node(camera)):
+                    if not search.is_done():
+                        write_ladders(state, camera, search.run())
             except (EdgeError, OSError) as error:
                 log.info("%s has no new ladder: %s", camera, error)
 
@@ -72,5 +74,5 @@ def run(request: bytes) -> None:
     kind = tuple[bytes, Config, str]
     folder, config, entries = msgspec.msgpack.decode(request, type=kind, dec_hook=read_value)
     root = Path(os.fsdecode(folder))
-    judge_trials(root, config.node)
+    judge_trials(root, config)
     renew_ladders(root, msgspec.structs.replace(config, apps=decode_entries(entries)))

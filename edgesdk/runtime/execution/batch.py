@@ -24,6 +24,7 @@ from edgesdk.runtime.execution.request import (
     SerialBatch,
     Times,
     is_gone,
+    may_run,
     runnable_of,
 )
 from edgesdk.support.log import ThrottledLogger
@@ -51,7 +52,7 @@ def prepare(request: Request) -> None:
     detach(request, model)
 
     fills_batch = len(request.images) == model.max_batch
-    if fills_batch:
+    if fills_batch and may_run(model, [request]):  # encoding also takes samples for the device
         inputs, geometries = model.encode(request.images, exact=request.exact)
         elapsed_ns = time.monotonic_ns() - started_ns
         request.prepared = PreparedInputs(model, inputs, geometries, elapsed_ns)

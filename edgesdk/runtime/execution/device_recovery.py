@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import InitVar, dataclass, replace
 from typing import TYPE_CHECKING
 
-from edgesdk.errors import BackendError, Cancelled, DeviceLost, EdgeError, InputMismatch
+from edgesdk.errors import BackendError, Cancelled, DeviceLost, EdgeError, InputMismatch, UsageError
 from edgesdk.runtime.execution.batch import InferredBatch, detach, infer_batch, run_batch
 from edgesdk.runtime.execution.request import (
     Outcome,
@@ -22,6 +22,7 @@ from edgesdk.runtime.execution.request import (
     Runnable,
     batch_sizes,
     is_gone,
+    may_run,
     runnable_of,
 )
 from edgesdk.support.backoff import Backoff
@@ -152,9 +153,13 @@ class DeviceRecovery:
             for request in requests:
                 detach(request, model)  # a retry needs the images
 
+        instance = instances.get(device.name, instances[model.runs_on])
+        if not may_run(instance, requests):
+            return self._run_on_this_machine(requests, instance, device), False
+
         result: InferredBatch | list[Outcome]
         if device.lost is None:
-            result = infer_batch(requests, instances.get(device.name, instances[model.runs_on]))
+            result = infer_batch(requests, instance)
         else:  # this model has no other device
             result = [Outcome(request, error=device.lost) for request in requests]
 
@@ -184,6 +189,22 @@ class DeviceRecovery:
     def stop(self) -> None:
         """Stops testing lost devices."""
         self._stopping.set()
+
+    def _run_on_this_machine(
+        self, requests: Sequence[Request], remote: Runnable, device: DeviceState
+    ) -> list[Outcome]:
+        """Runs *requests*, some of which stay here, on another device than that of *remote*."""
+        if outcomes := self._run_elsewhere(requests, device):
+            return outcomes
+
+        error = UsageError(
+            f'the camera has frames = "node", but only {device.name} on another machine runs the '
+            f"model {remote.name!r}; install a runtime for it on this node, or change frames"
+        )
+        outcomes = [Outcome(request, error=error) for request in requests if request.stays_here]
+        if others := [request for request in requests if not request.stays_here]:
+            outcomes += run_batch(others, remote)
+        return outcomes
 
     def _retry_device_faults(
         self, outcomes: list[Outcome], device: DeviceState
@@ -215,7 +236,9 @@ class DeviceRecovery:
         other_instances = [
             instance
             for name, instance in instances.items()
-            if name != failed_device.name and self.devices[name].lost is None
+            if name != failed_device.name
+            and self.devices[name].lost is None
+            and may_run(instance, requests)
         ]
         if not other_instances:
             return []

@@ -251,6 +251,7 @@ class Request:
         preparation_tried: The host stage has tried to preprocess it.
         prepared: Its inputs, if it was preprocessed while it waited.
         shortcut: Set if this node can run it at a smaller input size.
+        stays_here: Its images must not reach a device on another machine.
     """
 
     stream: int
@@ -271,6 +272,7 @@ class Request:
     prepared: PreparedInputs | None = None
     holds_frame: bool = False
     shortcut: Shortcut | None = None
+    stays_here: bool = False
 
     def complete(self, outcome: Outcome) -> None:
         """Calls ``done``, unless it has been called.
@@ -282,6 +284,12 @@ class Request:
         self.done = _ignore
         self.abandoned = _never
         done(outcome)
+
+
+def may_run(instance: Runnable, requests: Sequence[Request]) -> bool:
+    """Returns whether the device of *instance* may get the images of all *requests*."""
+    is_remote = getattr(instance, "is_remote", False)
+    return not is_remote or not any(request.stays_here for request in requests)
 
 
 def runnable_of(request: Request) -> Runnable:

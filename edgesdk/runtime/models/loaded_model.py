@@ -99,7 +99,8 @@ class LoadedModel(KnownModel):
     *work_ns* is the CPU time of an inference, and *threads* the count that it was loaded with.
     On a CPU, *load_resized* loads another instance with an input of the given height, and
     *smaller_inputs* holds those that are in use. *on_not_finite* is called for each such output.
-    A *site_check* takes samples of its inputs, to compare its device with the CPU.
+    A *site_check* takes samples of its inputs, to compare its device with the CPU. If it
+    *is_remote*, that device is on another machine.
     """
 
     session: Session
@@ -119,6 +120,7 @@ class LoadedModel(KnownModel):
     threads: int = 0
     on_not_finite: Callable[[], None] | None = None
     site_check: SiteCheck | None = None
+    is_remote: bool = False
     settled = True  # it is warmed up during loading
 
     @property

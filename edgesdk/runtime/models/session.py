@@ -25,7 +25,7 @@ from edgesdk.inference import (
     discover,
 )
 from edgesdk.inference.backend import PROCESSOR, device_errors
-from edgesdk.inference.discovery import declared_devices
+from edgesdk.inference.discovery import declared_devices, may_use
 from edgesdk.inference.host import cores
 from edgesdk.inference.session import RenewableSession
 from edgesdk.models.card import ModelCard, at_size
@@ -611,6 +611,7 @@ class ModelLoader:
                 threads=options.threads,
                 on_not_finite=on_not_finite,
                 site_check=self.comparison.site_check(candidate, admission, codec),
+                is_remote=device.is_remote,
             )
         except BaseException:
             session.unload()
@@ -682,6 +683,9 @@ def _usable_devices(entry: BackendEntry) -> tuple[list[Device], str]:
             devices = entry.backend.devices()
     except BackendError as error:
         return [], str(error)
+    if devices and not any(map(may_use, devices)):
+        return [], 'its devices are on other machines, and the camera has frames = "node"'
+    devices = list(filter(may_use, devices))
     if devices:
         return devices, ""
     return devices, probe.detail or "none of its devices is available"

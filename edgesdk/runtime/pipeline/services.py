@@ -165,7 +165,8 @@ class Port:
 
     *group* is the maximum number of images per request. *smaller_queues* has a queue for each
     smaller input size at which its mosaics may run, the smallest first. *sweep_budget* is the
-    node's, if its sweeps may be spread over time. The other fields are those of each
+    node's, if its sweeps may be spread over time. The setting ``frames`` of *camera* applies to its
+    images. The other fields are those of each
     :class:`~edgesdk.runtime.execution.request.Request`; *terms* is set if it can be offloaded.
     """
 
@@ -177,6 +178,7 @@ class Port:
     exact: bool = False
     smaller_queues: tuple[LocalQueue, ...] = ()
     sweep_budget: SweepBudget | None = None
+    camera: str = ""
 
     @property
     def cost_ns(self) -> int:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import edgesdk as edge
+from edgesdk.config import CameraConfig, Config, NodeConfig
 from edgesdk.core.sched import Batch, Scheduler
 from edgesdk.inference import Device, discovery, register_backend
 from edgesdk.inference.backend import zeros
@@ -265,3 +267,43 @@ def frames_done(
                     running[device] = now + cost * MS, found
         sched.drops()
     return done
+
+
+@pytest.fixture
+def remote_chip(chips: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Puts the quick chip on another machine, as a zmq server is."""
+    devices = [replace(device, is_remote=True) for device in chips[0].devices()]
+    monkeypatch.setattr(chips[0], "devices", lambda: devices)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("backends", [("quick", "slow"), ("quick",)])
+def test_a_remote_device_gets_no_frames_that_stay_on_the_node(
+    remote_chip: None, detecting: Any, tmp_path: Path, records: Records, backends: Any
+) -> None:
+    uri = SCENE.format(frames=20) + "&pace=fast"
+    cameras = {"street": CameraConfig(uri=uri), "office": CameraConfig(uri=uri, frames="node")}
+    config = Config(node=NodeConfig(backends=backends), cameras=cameras)
+    with Node([detecting], config=config, out=tmp_path / "out.jsonl") as node:
+        assert node.wait(PATIENCE)
+
+    used: dict[str, set[str]] = {"street": set(), "office": set()}
+    for record in records(tmp_path / "out.jsonl"):
+        if record["camera"] == "street" or "slow" in backends:
+            assert record["state"] == "ok"
+            used[record["camera"]] |= {one["backend"] for one in record["provenance"]}
+        else:
+            assert 'frames = "node", but only quick' in record["reason"]
+    assert "quick" in used["street"]
+    assert used["office"] == set(backends) - {"quick"}
+
+
+@pytest.mark.slow
+def test_work_on_such_a_cameras_recordings_loads_no_remote_device(
+    remote_chip: None, detecting: Any, tmp_path: Path
+) -> None:
+    with discovery.excluding_remote_devices(True):
+        loader = ModelLoader()
+        model = loader.load(load_card(tmp_path / "cells.toml"))
+    assert [instance.spec.backend for instance in model.instances] == ["slow"]
+    loader.close()
