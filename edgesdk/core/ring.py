@@ -321,12 +321,6 @@ class RingReader:
         return bool(info.ended) and info.seen >= info.sequence
 
     @property
-    def stale(self) -> bool:
-        """Whether the ring has moved or was removed. If it has :attr:`ended`, nothing raises
-        RingStale for that."""
-        return bool(self._read_info().stale)
-
-    @property
     def epoch(self) -> int:
         """The number of writers that this ring has had."""
         return int(self._read_info().epoch)
