@@ -117,7 +117,7 @@ def test_a_failure_of_the_c_checks_is_never_skipped(native, tmp_path):
 def test_a_plain_run_has_every_step_with_python_tests_of_its_own(checkout):
     steps = set(checkout.run("--dry-run").stdout.splitlines()[-1].split())
     assert steps >= {"tests", "slow-tests", "browser", "upgrade", "kubernetes", "client"}
-    assert "realtime" in steps
+    assert steps >= {"realtime", "interop"}
 
 
 @pytest.mark.slow
