@@ -11,7 +11,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import astuple, replace
 from functools import lru_cache
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 import numpy as np
@@ -76,6 +76,10 @@ class Codec:
 
     def __init__(self, card: ModelCard, variant: Variant, spec: IOSpec | None = None) -> None:
         inputs = card.inputs_of(variant)
+        # As the model was trained, also if its runtime replaces the card's decoding.
+        usual_align: Literal["top-left", "centre"] = "centre"
+        if isinstance(card.decode, YoloX):
+            usual_align = "top-left"
         if spec is not None:
             _check_keypoints(card, variant, spec)
             _check_columns(card, spec.metadata)
@@ -98,7 +102,7 @@ class Codec:
         self._constants = [declared for declared in inputs if declared.constant is not None]
 
         self.features = None if card.document.backbone is None else FeatureEncoder(card, images)
-        align = self.input.align or ("top-left" if isinstance(card.decode, YoloX) else "centre")
+        align = self.input.align or usual_align
         self._encoder: Any = self.features or ImageEncoder(self.input, align=align)
         self.size = self._encoder.width, self._encoder.height
         self.batch = max(1, self.input.shape[0]) if len(self.input.shape) == 4 else 1

@@ -299,7 +299,7 @@ class ExecutorPool:
                     port = replace(
                         port, smaller_queues=tuple(replace(queue) for _ in HEIGHT_SHARES)
                     )
-                ports[stage.index] = port
+                ports[stage.index] = replace(port, camera=graph.camera)
         except BaseException:
             self.disconnect(ports)
             raise

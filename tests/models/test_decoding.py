@@ -524,3 +524,13 @@ def test_outputs_that_do_not_fit_the_card_are_reported_at_load(
     with pytest.raises(ModelInvalid, match=r"has shape \[.*\]; decoding .* expects"):
         Codec(card, variant, session_of(shapes))
     Codec(card, variant, session_of({role: (None,) * len(s) for role, s in shapes.items()}))
+
+
+def test_a_runtime_that_decodes_takes_the_same_images_as_any_other(detector_card):
+    card = detector_card('kind = "yolox"', width=96, height=96, resize="letterbox")
+    plain = Codec(card, card.variants[0])
+    image = TensorSpec(plain.input.name, plain.input.shape, plain.input.dtype)
+    shapes = {"boxes": (1, 20, 4), "classes": (1, 20), "scores": (1, 20), "count": (1,)}
+    outputs = tuple(TensorSpec(name, shape, "float32") for name, shape in shapes.items())
+    spec = IOSpec((image,), outputs, (1,), "mock", "1", "NPU", "NPU", "fp16", 0, decoded=True)
+    assert Codec(card, card.variants[0], spec).form == plain.form

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -23,10 +23,12 @@ from edgesdk.runtime.pipeline.score_heads import ScoreHeads
 
 
 class PresentSettings(NamedTuple):
-    """Holds a node's score *heads* and its cameras' *sources*, by the names of their folders."""
+    """Holds a node's score *heads* and its cameras' *sources*, by the names of their folders.
+    The cameras of the *private_folders* have ``frames = "node"``."""
 
     heads: ScoreHeads
     sources: Mapping[str, Source]
+    private_folders: Collection[str] = ()
 
 
 def present_settings(config: Config, archive: Archive) -> PresentSettings:
@@ -36,7 +38,9 @@ def present_settings(config: Config, archive: Archive) -> PresentSettings:
     for folder, camera in names.items():
         with suppress(KeyError, UsageError):  # its recordings can be read without it
             sources[folder] = parse_source(config.cameras[camera].uri)
-    return PresentSettings(ScoreHeads(state_directory(config.node), names), sources)
+    private_folders = {folder for folder, camera in names.items() if config.stays_on_node(camera)}
+    heads = ScoreHeads(state_directory(config.node), names)
+    return PresentSettings(heads, sources, private_folders)
 
 
 def camera_folders(config: Config, archive: Archive) -> dict[str, str]:

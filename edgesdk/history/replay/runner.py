@@ -11,12 +11,13 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.capture import parse_source
 from edgesdk.capture.readers.recordings import VIDEO_FOLDER, frame_of, read_selection
-from edgesdk.config import Config
+from edgesdk.config import CameraConfig, Config
 from edgesdk.core.sampling import KeyframeClock
 from edgesdk.errors import UsageError
 from edgesdk.graph import Application
@@ -80,6 +81,13 @@ def replay_node(
             file.touch()
 
         uris = {camera: f"recording:{file}" for camera, file in files.items()}
+        if present is not None:
+            private_cameras = {
+                camera: CameraConfig(uri=uri, frames="node")
+                for camera, uri in uris.items()
+                if camera in present.private_folders
+            }
+            config = msgspec.structs.replace(config or Config(), cameras=private_cameras)
         node = Node(apps, uris, config=config, out=out, history=history)
         plan = compile_with_choices(node.spec, {}, node.registry, progress, archive=archive.root)
         history.plan = plan

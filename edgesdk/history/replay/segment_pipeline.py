@@ -211,6 +211,7 @@ class _Services:
         request = Request(port.stream, port.model, images, deadline_ns, on_outcome, port.options)
         request.origin = "archive"  # it is completed immediately, and not counted on this node
         request.exact = port.exact
+        request.stays_here = self._node.privacy.stays_on_node(port.camera)
         if isinstance(images[0], SparseImage):
             request.shortcut = shortcut_for(
                 images[0], port.model.smaller_inputs, port.smaller_queues

@@ -199,7 +199,8 @@ class DeviceRecovery:
 
         error = UsageError(
             f'the camera has frames = "node", but only {device.name} on another machine runs the '
-            f"model {remote.name!r}; install a runtime for it on this node, or change frames"
+            f"model {remote.name!r}; give this node a runtime and a variant of the model with the "
+            "same input format, or change frames"
         )
         outcomes = [Outcome(request, error=error) for request in requests if request.stays_here]
         if others := [request for request in requests if not request.stays_here]:

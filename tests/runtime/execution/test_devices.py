@@ -8,11 +8,17 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import av
+import numpy as np
 import pytest
 
 import edgesdk as edge
 from edgesdk.config import CameraConfig, Config, NodeConfig
 from edgesdk.core.sched import Batch, Scheduler
+from edgesdk.history.node_history import LiveHistory
+from edgesdk.history.replay.configured import present_settings
+from edgesdk.history.replay.runner import replay_node
+from edgesdk.history.store.archive import Archive
 from edgesdk.inference import Device, discovery, register_backend
 from edgesdk.inference.backend import zeros
 from edgesdk.models.card import load_card
@@ -296,6 +302,32 @@ def test_a_remote_device_gets_no_frames_that_stay_on_the_node(
             assert 'frames = "node", but only quick' in record["reason"]
     assert "quick" in used["street"]
     assert used["office"] == set(backends) - {"quick"}
+
+
+@pytest.mark.slow
+def test_a_replay_keeps_such_a_cameras_frames_on_the_node(
+    remote_chip, detecting, tmp_path, records
+):
+    film = tmp_path / "film.mp4"
+    with av.open(film, "w") as output:
+        stream = output.add_stream("libx264", rate=10, width=128, height=96)
+        for number in range(20):
+            image = np.full((96, 128, 3), 10 * number, np.uint8)
+            output.mux(stream.encode(av.VideoFrame.from_ndarray(image, "bgr24")))
+        output.mux(stream.encode())
+    cameras = {"office": CameraConfig(uri=f"{film}?pace=fast", frames="node")}
+    config = Config(node=NodeConfig(state=str(tmp_path / "state")), cameras=cameras)
+    forever = 1 << 62
+    history = LiveHistory(tmp_path / "past", {"office": forever}, forever, 0)
+    sampling = edge.app(name="sampling")(lambda camera: detecting.function(camera.sample(fps=1)))
+    with Node([sampling], config=config, history=history) as node:
+        assert node.wait(PATIENCE)
+
+    archive, out = Archive(tmp_path / "past"), tmp_path / "out.jsonl"
+    present = present_settings(config, archive)
+    with replay_node(archive, [detecting], [], 0, forever, out=out, present=present) as node, node:
+        assert node.wait(PATIENCE)
+    assert [[made["backend"] for made in r["provenance"]] for r in records(out)] == [["slow"]] * 20
 
 
 @pytest.mark.slow
