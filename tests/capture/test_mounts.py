@@ -85,7 +85,25 @@ def test_a_container_accepts_what_cannot_be_a_mount_point():
     before, subvolume = mounted("sda1", "/a"), mounted("sdb1", "/video", "btrfs")
     assert not may_be_mount_point(before, before, [HOSTS_FILE])
     assert not may_be_mount_point(before, mounted("sdb1"), [HOSTS_FILE])
-    assert not may_be_mount_point(before, subvolume, [HOSTS_FILE], is_subvolume=True)
+    assert not may_be_mount_point(before, subvolume, [HOSTS_FILE], subvolumes=[subvolume.point])
+
+
+def test_a_share_with_a_folder_as_its_top_may_move_to_another_server():
+    before, now = mounted("//nas/share/a", "/a", "cifs"), mounted("//new/share/a", "/a", "cifs")
+    assert not may_be_mount_point(before, now, [CARD, now])
+
+
+@pytest.mark.parametrize(("source", "top"), [("sda1", "/@data/other"), ("sdb1", "/@data/nvr")])
+def test_a_host_may_bind_another_folder_of_a_subvolume(source, top):
+    before, now = mounted("sda1", "/@data/nvr", "btrfs"), mounted(source, top, "btrfs")
+    disk = MountedFolder("/mnt/data", "/mnt/data", source, "btrfs", "/@data")
+    assert not may_be_mount_point(before, now, [CARD, disk, now], subvolumes=[disk.point])
+
+
+def test_a_subvolume_of_the_system_disk_is_missed():
+    before, now = mounted("sda1", "/@video/a", "btrfs"), mounted("sda1", "/@/mnt/video/a", "btrfs")
+    system = MountedFolder("/", "/", "sda1", "btrfs", "/@")
+    assert may_be_mount_point(before, now, [system, now], subvolumes=["/"])
 
 
 class MockShare:

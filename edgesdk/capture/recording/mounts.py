@@ -66,14 +66,14 @@ def may_be_mount_point(
     now: MountedFolder,
     mounts: Collection[MountedFolder],
     *,
-    is_subvolume: bool = False,
+    subvolumes: Collection[str] = (),
     was_blank: bool = False,
 ) -> bool:
     """Returns whether a folder without the history may *now* be below the bare mount point of the
     disk that it was on *before*, and not on an emptied, replaced or newly chosen one. Pure.
 
-    *mounts* are all present ones. *is_subvolume* says that its mount is a whole btrfs subvolume,
-    and *was_blank* that nothing was stored on the former disk.
+    *mounts* are all present ones, and *subvolumes* the points of those that are whole btrfs
+    subvolumes. *was_blank* says that nothing was stored on the former disk.
     """
     if not Path(now.path).is_relative_to(before.point):
         return False  # a symbolic link was changed
@@ -86,27 +86,33 @@ def may_be_mount_point(
         if before.point == before.path and now.point != "/" and now.inside == before.inside:
             return False
         return Path(before.point).is_relative_to(now.point)  # nothing is mounted there
-    if not now.top or is_subvolume or now.point == "/":
+    whole_mounts = []
+    for mount in (*mounts, now):
+        if not mount.top or mount.point == "/" or mount.point in subvolumes:
+            whole_mounts.append(mount)
+    if now in whole_mounts:
         return False  # a whole file system is no bare mount point
+    if now.inside == before.inside and _NETWORK_SOURCE.fullmatch(now.source):
+        return False  # the share has moved to another server
 
     # A folder is bound there. A host also has the mount that it comes from.
-    origins = []
-    for mount in mounts:
-        is_whole = not mount.top or mount.point == "/"
-        if (
-            is_whole
-            and mount.source == now.source
-            and Path(now.inside).is_relative_to(mount.inside)
-        ):
-            origins.append(mount.point)
+    origins = _origins(now, whole_mounts)
     if not origins:
         return not was_blank  # a container cannot tell a new volume from the host's mount point
     if not before.top:
         return False  # the owner has bound a folder in place of a whole disk
 
     is_below_mount_point = now.top != before.top and now.top.endswith(before.top)
-    is_gone = all(mount.source != before.source for mount in mounts)
-    return is_below_mount_point or (is_gone and "/" in origins)
+    return is_below_mount_point or ("/" in origins and not _origins(before, whole_mounts))
+
+
+def _origins(folder: MountedFolder, mounts: Collection[MountedFolder]) -> list[str]:
+    """Returns the points of those *mounts* that contain *folder*."""
+    points = []
+    for mount in mounts:
+        if mount.source == folder.source and Path(folder.inside).is_relative_to(mount.inside):
+            points.append(mount.point)
+    return points
 
 
 def locate(folder: Path) -> MountedFolder | None:
@@ -266,13 +272,15 @@ class MountGuard:
         if now is None or note is None or os.path.exists(note.witness):
             return now
 
-        is_subvolume = now.file_system == "btrfs" and os.stat(now.point).st_ino == _SUBVOLUME_INODE
+        mounts = read_mounts().values()
+        subvolumes = []
+        for mount in mounts:
+            if mount.file_system == "btrfs" and mount.source == now.source:
+                with suppress(PermissionError):
+                    if os.stat(mount.point).st_ino == _SUBVOLUME_INODE:
+                        subvolumes.append(mount.point)
         is_doubtful = may_be_mount_point(
-            note.folder,
-            now,
-            read_mounts().values(),
-            is_subvolume=is_subvolume,
-            was_blank=note.is_blank,
+            note.folder, now, mounts, subvolumes=subvolumes, was_blank=note.is_blank
         )
         if is_doubtful and not self._holds_history(self._noted_at()):
             raise OSError(errno.ENOMEDIUM, f"{note.folder.point} {NOT_MOUNTED}", str(self._folder))
