@@ -366,7 +366,7 @@ def folders_to_forget(
     none of the folders.
     """
     from edgesdk.history.store.location import read_note
-    from edgesdk.history.store.ownership import read_owner_id
+    from edgesdk.history.store.ownership import closed_folders, read_owner_id
     from edgesdk.runtime.node_spec import state_directory
 
     folders = folders_of(archive, camera)
@@ -388,4 +388,8 @@ def folders_to_forget(
     message = f"another node recorded {other_folders}; --any-owner deletes there too"
     if len(foreign_marks) == len(folders):
         raise UsageError(message)
-    return [name for name in folders if name not in foreign_marks], message if foreign_marks else ""
+
+    warnings = [message] if foreign_marks else []
+    for folder in closed_folders(archive.root, camera):
+        warnings.append(f"{folder} belongs to another user; run this with sudo and --any-owner")
+    return [name for name in folders if name not in foreign_marks], "; ".join(warnings)

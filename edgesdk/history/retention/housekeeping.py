@@ -32,7 +32,7 @@ from edgesdk.history.retention.search_vectors import delete_vectors_without_vide
 from edgesdk.history.store.archive import Archive, Hour
 from edgesdk.history.store.hour_files import clean_up_hour, delete_files, hour_files
 from edgesdk.history.store.marks import MARK_FILE, FolderMark
-from edgesdk.history.store.ownership import CameraFolders, free_and_total_bytes
+from edgesdk.history.store.ownership import CameraFolders, closed_folders, free_and_total_bytes
 from edgesdk.support.durations import format_period, format_size
 from edgesdk.support.files import write_atomically
 from edgesdk.support.locks import locked_folder
@@ -188,6 +188,12 @@ class Housekeeper:
                     self._warn_once(
                         f"{folder} {_describe_owner(mark, folder)}; this node never deletes from it"
                     )
+
+        for folder in closed_folders(self._folders.root):
+            self._warn_once(
+                f"{folder} belongs to another user, so this node never deletes from it; if a start "
+                "with sudo has left it, delete it with sudo"
+            )
 
         for name, mark in own_marks.items():
             if mark.keep_ns and name in recorded_cameras and not self._is_recorded(mark):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import secrets
 import shutil
 import threading
@@ -66,6 +67,13 @@ def _user_of(folder: Path) -> str:
     with suppress(OSError):
         return other_user(folder / MARK_FILE)
     return ""
+
+
+def closed_folders(root: Path, camera: str = "*") -> list[Path]:
+    """Returns the folders ``CAMERA.ID`` under *root* that this user cannot read, such as those that
+    a start with sudo has left."""
+    folders = sorted(root.glob(f"{camera[:55]}.{'[0-9a-f]' * 8}/"))
+    return [folder for folder in folders if not os.access(folder, os.R_OK | os.X_OK)]
 
 
 class CameraFolders:
@@ -237,11 +245,14 @@ class CameraFolders:
             raise HistoryError(f"{folder} is a file")
         mark = self.mark(folder) or self._first_mark(folder, camera)
         if mark.owner != self.owner:
-            user = _user_of(folder)
-            whose = f" of the user {user}" if user else ""
+            conflict = f"{folder} belongs to another node ({mark.node}, id {mark.owner[:8]})"
+            if user := _user_of(folder):
+                raise HistoryError(
+                    f"{conflict} of the user {user}. To record there, start the node as that user, "
+                    "without sudo"
+                )
             raise HistoryError(
-                f"{folder} belongs to another node ({mark.node}, id {mark.owner[:8]}){whose}. If "
-                "that was this node before its state directory was lost, remove "
+                f"{conflict}. If that was this node before its state directory was lost, remove "
                 f"{folder / MARK_FILE} and restart"
             )
 

@@ -7,9 +7,11 @@ import tempfile
 
 import pytest
 
-from edgesdk.config import parse_config
+from edgesdk.config import Config, parse_config
 from edgesdk.history.node_history import retention_settings
+from edgesdk.history.retention.deletion import folders_to_forget
 from edgesdk.history.store import adoption
+from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.marks import MARK_FILE, read_mark
 from tests.conftest import give_to_another_user
 from tests.history.stored import DAY, HOUR, NOW, SECOND, StoringNode, store_result, store_video
@@ -341,6 +343,20 @@ def test_another_users_folder_is_adopted_only_where_ids_mean_nothing(
     assert (node.folders.folder("door") == root / "door") == maps_ids
     assert (read_mark(root / "door").owner == node.folders.owner) == maps_ids
     assert (f"of the user {user_id}" in caplog.text) != maps_ids
+
+
+def test_a_folder_that_sudo_has_left_is_reported(root, monkeypatch, caplog):
+    closed = root / "door.1a2b3c4d"
+    closed.mkdir()
+    monkeypatch.setattr(os, "access", lambda path, mode: path != closed)  # root may read any folder
+    recorded(root, HOUR)
+    assert f"{closed} belongs to another user" in caplog.text
+
+    folders, warning = folders_to_forget(
+        Archive(root), "door", Config(), any_owner=True, as_node=False
+    )
+    assert folders == ["door"]
+    assert warning.startswith(f"{closed} belongs to another user")
 
 
 def test_a_running_clone_takes_its_folder_back(root):
