@@ -10,6 +10,7 @@ from edgesdk.backends import onnxruntime, openvino
 
 from edgesdk.errors import OutOfMemory
 from edgesdk.inference import Device, discovery
+from edgesdk.inference.artifacts import ArtifactCache
 from edgesdk.models import load_card, memory
 from edgesdk.models.comparison import admission
 from edgesdk.runtime.models import runtime_comparison, session
@@ -33,7 +34,8 @@ def fail(*arguments):
 
 
 def backend_of(card, speeds, workload=None):
-    loader = ModelLoader(threads=1, speeds=speeds, workload=workload)
+    store = ArtifactCache(speeds.with_name("compiled"))  # as a node's, it keeps the verdicts
+    loader = ModelLoader(threads=1, speeds=speeds, store=store, workload=workload)
     name = loader.load(card).spec.backend
     loader.close()
     return name
