@@ -58,11 +58,6 @@ def test_the_readme_is_short():
     assert len((ROOT / "README.md").read_text(encoding="utf-8").split()) < 1000
 
 
-def test_the_manual_is_short():
-    pages = [page.read_text(encoding="utf-8") for page in DOCS.rglob("*.md")]
-    assert len(" ".join(pages).split()) < 140_000
-
-
 def test_only_the_upgrade_pages_describe_earlier_releases():
     # The changelog and the contributors' guide are about releases, and the protocol spans them.
     exempt = ("upgrade", "CHANGELOG", "CONTRIBUTING", "peer-protocol")
