@@ -234,12 +234,12 @@ def has_basic(request: bytes) -> bool:
 
 
 def has_digest(request: bytes, nonce: str) -> bool:
-    """Checks an answer by RFC 7616, in the algorithm that it names."""
+    """Checks an answer by RFC 7616, in the algorithm that it names, or else in MD5."""
     line = next((x for x in request.decode().split("\r\n") if "Digest " in x), "")
     said = {k: q or b for k, q, b in re.findall(r'(\w+)=(?:"([^"]*)"|([^\s,]+))', line)}
     if said.get("nonce") != nonce or said["realm"] not in ("cam", "Kamera Tür"):
         return False
-    name = said["algorithm"].upper()
+    name = said.get("algorithm", "MD5").upper()
 
     def digest(*parts: str) -> str:
         new = hashlib.sha256 if "SHA-256" in name else hashlib.md5
@@ -266,7 +266,7 @@ LOGINS: dict[str, tuple[str, list[str]]] = {
     "Digest in small letters": ("digest", ["digest realm=cam,nonce=abc,qop=auth"]),
     "Digest with SHA-256": ("digest", [f'{DIGEST}, algorithm="SHA-256"']),
     "Digest with MD5-sess": ("digest", [f"{DIGEST}, algorithm=MD5-sess"]),
-    "an unknown Digest first": ("digest", [f"{DIGEST}, algorithm=SHA-512-256", DIGEST]),
+    "an unknown Digest first": ("digest", [f"{DIGEST}, algorithm=SHA3-256", DIGEST]),
     "Basic and Digest": ("digest", ['Basic realm="cam"', DIGEST]),
     "both in one line": ("digest", [f'Basic realm="cam", {DIGEST}']),
     "a Digest that nobody can answer, and Basic": ("basic", [DIGEST, 'Basic realm="cam"']),

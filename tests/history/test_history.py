@@ -201,8 +201,9 @@ def test_the_operator_that_lost_an_object_is_named(
     ids=["Frigate", "MediaMTX"],
 )
 def test_recordings_of_others_are_read_where_they_are(
-    film: Path, cards: Cards, tmp_path: Path, name: str
+    film: Path, cards: Cards, tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setenv("EDGESDK_RECORDINGS_TZ", "UTC")  # the copy's times show no zone
     file = tmp_path / "theirs" / name
     file.parent.mkdir(parents=True)
     file.write_bytes(film.read_bytes())

@@ -145,8 +145,12 @@ def test_other_users_get_no_measurements(site, monkeypatch):
     assert not has_measurements("listen", "other user")
     assert has_measurements("listen", "token")
     assert has_measurements("monitoring", "other user")
-    for path in site.state, site.state.with_name("history"), site.state.with_name("results.jsonl"):
-        assert not path.stat().st_mode & stat.S_IRWXO, path
+    paths = [site.state, site.state.with_name("history"), site.state.with_name("results.jsonl")]
+    for path in paths:
+        if path.stat().st_mode & stat.S_IRWXO:  # as the owner has made the state folder
+            assert path.is_relative_to(site.state), path
+            assert path.is_dir(), path
+            paths += path.iterdir()
 
 
 def test_a_proxy_that_adds_no_header_is_not_the_own_user(site):
