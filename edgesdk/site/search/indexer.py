@@ -160,6 +160,8 @@ class Indexer:
         except (HistoryError, OSError):
             return []  # a search reports it, and the other hours go on
 
+        if self._loop.is_stopped:  # which has ended the pause; the file may have another writer now
+            return []
         if stored.is_damaged:
             log.warning("%s is damaged, and is computed again", folder / VECTORS_FILE)
             vectors.drop_unusable_rows(folder)
