@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 import edgesdk as edge
@@ -24,10 +24,15 @@ HD, UHD = (1920, 1080), (3840, 2160)
 
 
 def mock_detect(objects, box):
-    """Finds the visible part of each object that is at least 30 px tall in the model's input."""
+    """Finds the visible part of each object that is at least 30 px tall in the model's input, or as
+    large as a square of that side."""
     scale = MODEL[0] / max(box[2] - box[0], box[3] - box[1])
     parts = [(*np.maximum(one[:2], box[:2]), *np.minimum(one[2:], box[2:])) for one in objects]
-    seen = [p for p in parts if (p[3] - p[1]) * scale >= 30 and p[2] - p[0] >= 8]
+    seen = []
+    for part in parts:
+        width, height = part[2] - part[0], max(0, part[3] - part[1])
+        if width >= 8 and max(height, (width * height) ** 0.5) * scale >= 30:
+            seen.append(part)
     n = len(seen)
     boxes = np.array(seen, np.float32).reshape(n, 4)
     return Detections(boxes, np.full(n, 0.8, np.float32), np.zeros(n, np.int32), ("person",) * n)
@@ -80,6 +85,7 @@ def test_tiles_are_bounded_and_cover_the_area(width, height, limit, model):
     st.sampled_from([HD, UHD]), st.floats(0, 1), st.floats(0, 1), st.integers(30, 1500),
     st.integers(120, 1000),
 )  # fmt: skip
+@example(HD, 0, 0, 633, 120)
 def test_an_object_of_any_size_and_place_is_one_box(size, x, y, width, height):
     left, top = int(x * (size[0] - width)), int(y * (size[1] - height))
     box, area = (left, top, left + width, top + height), (0, 0, *size)
