@@ -99,8 +99,9 @@ def test_every_table_is_applied(way: str, app: edgesdk.Application, tmp_path: Pa
         assert httpx.get(f"http://127.0.0.1:{port}/healthz", trust_env=False).status_code == 200
         assert listens(port + 2)
         operator = Credentials.load(tmp_path / "ca" / "operator.bundle")
-        assert request(operator, ("127.0.0.1", port + 1), "status", None)["node"] == "gate"
-        assert request(operator, ("127.0.0.1", port + 1), "reload", None)["apps_added"] == []
+        address = "127.0.0.1", port + 1
+        assert request(operator, address, "status", timeout=PATIENCE)["node"] == "gate"
+        assert request(operator, address, "reload", timeout=PATIENCE)["apps_added"] == []
     assert {json.loads(line)["camera"] for line in out.read_text().splitlines()} == {"door"}
     assert list((tmp_path / "history" / "door").glob("????-??-??/*/*"))
     assert not any(map(listens, range(port, port + 3)))
