@@ -146,7 +146,8 @@ class Indexer:
     def _due_tracks(self, hour: RecordedHour) -> list[EventRow]:
         """Returns the tracks to index now, and marks an hour that is over and needs nothing."""
         folder = Path(hour.folder)
-        if self._loop.is_stopped or self._complete.get(hour) == _modified_ns(folder):
+        is_done = self._loop.is_stopped or self._complete.get(hour) == _modified_ns(folder)
+        if is_done:
             return []
 
         try:
