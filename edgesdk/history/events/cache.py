@@ -106,13 +106,17 @@ def result_files(folder: str, *, is_overview: bool = False) -> list[ResultFiles]
     by_app: dict[str, ResultFiles] = {}
     for app, file in (_remembered_results if is_overview else results_of)(folder):
         files = by_app.get(app) or ResultFiles(folder, app)
-        with suppress(OSError):  # packed meanwhile
+        try:
             status = os.stat(file)
-            if file.endswith(".parquet"):
-                entry = os.path.basename(file), status.st_size, status.st_mtime_ns
-                by_app[app] = files._replace(packed=(*files.packed, entry))
-            elif status.st_size:
-                by_app[app] = files._replace(lines=status.st_size)
+        except OSError:
+            if (app, file) not in results_of(folder):  # packed meanwhile, into a file not listed
+                return result_files(folder)
+            continue
+        if file.endswith(".parquet"):
+            entry = os.path.basename(file), status.st_size, status.st_mtime_ns
+            by_app[app] = files._replace(packed=(*files.packed, entry))
+        elif status.st_size:
+            by_app[app] = files._replace(lines=status.st_size)
     return list(by_app.values())
 
 
@@ -190,12 +194,23 @@ def _summarise_in_child(request: bytes) -> bytes:
         if summaries and time.monotonic() > deadline_s:
             break
         try:
-            summaries.append(completed(files))
-        except FileNotFoundError:  # packed or deleted meanwhile
+            summaries.append(_completed_even_if_packed(files))
+        except FileNotFoundError:  # deleted meanwhile
             summaries.append(CachedEvents())
         except OSError as error:
             raise HistoryError(str(error)) from None
     return msgspec.json.encode(summaries)
+
+
+def _completed_even_if_packed(files: ResultFiles) -> CachedEvents:
+    """A node packs its old hours when it starts, which is also when their pages are first read."""
+    try:
+        return completed(files)
+    except FileNotFoundError:
+        for current in result_files(files.folder):
+            if current.app == files.app:
+                return completed(current)
+        raise
 
 
 def _with_new_lines(cached: CachedEvents, files: ResultFiles) -> CachedEvents:

@@ -119,7 +119,7 @@ def _heat_of_each(
 
         summaries = summarise_apart(uncached[:_BATCH_FILES], _READING_S)
         if not all(cached.header.has_heat for cached in summaries):
-            heat_map.complete = False  # results were packed or deleted since they were listed
+            heat_map.complete = False  # results were deleted since they were listed
         for files, cached in zip(uncached, summaries, strict=False):
             with suppress(OSError):
                 if may_write:

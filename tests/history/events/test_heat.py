@@ -10,6 +10,7 @@ from edgesdk.history.events.heat_maps import read_heat_map
 from edgesdk.history.events.result_worker import refresh_hour
 from edgesdk.history.sql.packing import pack_hour
 from edgesdk.history.store.archive import Archive
+from edgesdk.history.store.hour_folders import results_of
 from tests.history.scenes import store_tracks
 from tests.history.stored import SECOND
 from tests.history.web_nodes import START, WebNodes, store_visit
@@ -58,16 +59,26 @@ def test_each_second_counts_once_at_the_foot_of_its_box(tmp_path, monkeypatch, f
 
 
 @pytest.mark.slow
-def test_a_map_is_incomplete_if_its_hour_is_packed_while_it_is_read(tmp_path, monkeypatch):
+@pytest.mark.parametrize("moment", ["after the names are listed", "before the lines are read"])
+def test_a_map_is_whole_if_its_hour_is_packed_while_it_is_read(tmp_path, monkeypatch, moment):
     store_tracks(tmp_path / "door", standing(0, 60, "person"))
     (hour,) = Archive(tmp_path).hours()
 
-    def after_packing(*arguments):
+    def pack_after_listing(folder):
+        names = results_of(folder)
+        pack_hour(hour.folder)
+        return names
+
+    def read_after_packing(*arguments):
         pack_hour(hour.folder)
         return cache.summarise_apart(*arguments)
 
-    monkeypatch.setattr("edgesdk.history.events.heat_maps.summarise_apart", after_packing)
-    assert not heat(tmp_path).complete
+    if moment == "after the names are listed":
+        monkeypatch.setattr(cache, "results_of", pack_after_listing)
+    else:
+        monkeypatch.setattr("edgesdk.history.events.heat_maps.summarise_apart", read_after_packing)
+    first = heat(tmp_path)
+    assert (first.complete, sum(first.seconds)) == (True, 60)
     assert sum(heat(tmp_path).seconds) == 60
 
 
