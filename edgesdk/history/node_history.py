@@ -121,7 +121,7 @@ class LiveHistory(BlankHistory):
         self._tending = threading.Lock()  # the housekeeper serves one thread at a time
         self._housekeeper = Housekeeper(self._folders, state)
         backlog = state_file(self._config, root, "backlog")
-        self.sink: HistorySink = HistorySink(root, self._folders.folder, plan, backlog)
+        self.sink: HistorySink = HistorySink(root, self._folders.folder, plan, backlog, self.record)
         self._writer = ValueWriter(self._folders.folder)
 
         self._incarnations: dict[str, int] = {}

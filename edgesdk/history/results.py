@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import math
-import re
+import os
+import sys
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import lru_cache
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 
@@ -21,32 +23,33 @@ from edgesdk.history.store.backlog import restore_backlog, save_backlog
 from edgesdk.history.store.file_syncer import FileSyncer
 from edgesdk.history.store.video_syncer import HOLD_S, MovementDetector, VideoSyncer
 from edgesdk.sinks.base import DeliveryReport, Record, RecordWriter, Sink, WriterUnavailable
-from edgesdk.sinks.jsonl import LineFile, last_lines, lines_by_id
+from edgesdk.sinks.jsonl import LineFile, append_lines, last_lines, lines_by_id
 from edgesdk.sinks.outbox import Outbox, OutboxEntry, OutboxLimits
 from edgesdk.support.background import loop_time
 from edgesdk.support.locks import locked_folder
 from edgesdk.support.records import ResultRecord, encode, map_images
+from edgesdk.support.time_units import HOUR
 from edgesdk.values import Detections
 
 if TYPE_CHECKING:
     from edgesdk.graph.plan import ExecutionPlan
 
-# Begins a list of a record's line crossings or zone entries that is not empty.
-_NEW_COUNTS = re.compile(rb'"(?:crossed|entries|exits|unmeasured)":\[[^]]')
-_OBJECT = re.compile(
-    rb'"box":\[%s\],"score":[^,]+,"label_id":[^,]+,"label":"([^"]*)'
-    % b",".join([rb"(-?\d+(?:\.\d+)?)"] * 4)
-)
-_CAPTURE_TIME = re.compile(rb'"captured":\{"utc_ns":(\d+)')
+_COUNT_LISTS = ("crossed", "entries", "exits", "unmeasured")  # of what a frame adds to a counter
 _MIN_SCORE = 0.5  # of a model's own detection that counts as an object
 _CLOSING_SYNC_S = 0.5
+_Document = dict[str, Any]
+
+
+class _Object(msgspec.Struct):
+    box: Annotated[list[float], msgspec.Meta(min_length=4, max_length=4)]
+    label: str
 
 
 class HistorySink(Sink):
     """Appends each record to ``CAMERA/2026-12-17/15/APPLICATION.jsonl`` under *root*, by the hour
     in which its frame was captured. *folder_of* returns a camera's folder, and may wait. *plan*
-    returns what the node runs now. A file is synced soon after a record that adds to a count, and a
-    camera's video while it shows people or moving objects.
+    returns what the node runs now. A file is synced soon after a record that adds to a count, and
+    the video of a camera that *is_recorded* while it shows people or moving objects.
     Records that wait for an absent or failed disk move to the file *backlog* at the close, and back
     into memory at the next start."""
 
@@ -56,18 +59,48 @@ class HistorySink(Sink):
         folder_of: Callable[[str], Path],
         plan: Callable[[], ExecutionPlan | None] = lambda: None,
         backlog: Path | None = None,
+        is_recorded: Callable[[str], object] = lambda camera: True,
     ) -> None:
         self._backlog = backlog
         self._has_restored = False
         self._files = _HourFiles(root, folder_of, plan)
         self._folder_of = folder_of
+        self._is_recorded = is_recorded
+        self._video_syncer = self._files.video_syncer
+        # By camera, and application or operator.
+        self._movement: dict[tuple[str, str], MovementDetector] = defaultdict(MovementDetector)
         super().__init__("history", self._files, Outbox(OutboxLimits()))
         self.is_durable = True
 
     def start(self) -> None:
         if self._backlog is not None:
             self._has_restored = restore_backlog(self._backlog, self.outbox)
+            for entry in self.outbox.peek(sys.maxsize, sys.maxsize):
+                self._files.last_counts[entry.route] = entry.id  # any of them may have some
         super().start()
+
+    def put(self, record: Record) -> None:
+        assert isinstance(record, ResultRecord)
+        documents = list(_documents_in(record.outputs))
+        has_new_counts = _has_new_counts(documents)
+        if has_new_counts:
+            self._files.last_counts[self._files.route(record)] = record.id
+        super().put(record)
+        if record.outputs is not None and self._is_recorded(record.camera):
+            self._sync_video_if_active(record, documents, has_new_counts=has_new_counts)
+
+    def _sync_video_if_active(
+        self, record: ResultRecord, documents: Sequence[_Document], *, has_new_counts: bool
+    ) -> None:
+        found = [document for document in documents if document.get("type") == "detections"]
+        if not found:
+            self._files.cameras_without_boxes.add(record.camera)
+
+        boxes, labels = _objects_in(found)
+        hold_s = self._movement[record.camera, record.app].hold_s(boxes, labels, loop_time())
+        if has_new_counts or hold_s:
+            utc_ns = record.captured.utc_ns
+            self._video_syncer.note_activity(record.camera, utc_ns, hold_s or HOLD_S)
 
     def close(self, timeout: float = 1.0) -> None:
         super().close(timeout)
@@ -84,9 +117,9 @@ class HistorySink(Sink):
         found = [v.select(v.scores >= _MIN_SCORE) for v in values if isinstance(v, Detections)]
         boxes = [box for detections in found for box in detections.boxes]
         labels = [label for detections in found for label in detections.labels]
-        movement = self._files.movement[camera, operator]
+        movement = self._movement[camera, operator]
         if found and (hold_s := movement.hold_s(boxes, labels, loop_time())):
-            self._files.video_syncer.note_activity(camera, utc_ns, hold_s)
+            self._video_syncer.note_activity(camera, utc_ns, hold_s)
 
     def fault(self, hang_s: float = math.inf) -> str:
         """Returns why records do not reach the disk, or an empty string. A write that has taken
@@ -107,7 +140,7 @@ class HistorySink(Sink):
 
 class _HourFiles(RecordWriter):
     kind = "history"
-    batch_records = LineFile.batch_records
+    batch_records = 4096  # several for each of many cameras' files, so that a backlog shrinks
     longest_pause_s = LineFile.longest_pause_s
 
     def __init__(
@@ -116,8 +149,8 @@ class _HourFiles(RecordWriter):
         self.target = str(root)
         self.syncer = FileSyncer(root)
         self.video_syncer = VideoSyncer(folder_of, self.syncer)
-        # By camera, and application or operator.
-        self.movement: dict[tuple[str, str], MovementDetector] = defaultdict(MovementDetector)
+        self.last_counts: dict[str, str] = {}
+        """The id of the last unwritten record that adds to a count, by route."""
         self.cameras_without_boxes: set[str] = set()
         self.error = ""  # of the last delivery
         self.write_start_s: float | None = None
@@ -128,7 +161,7 @@ class _HourFiles(RecordWriter):
 
     def route(self, record: Record) -> str:
         assert isinstance(record, ResultRecord)
-        return str(hour_folder(Path(record.camera), record.captured.utc_ns) / f"{record.app}.jsonl")
+        return f"{record.camera}/{_hour_path(record.captured.utc_ns // HOUR)}/{record.app}.jsonl"
 
     def encode(self, record: Record) -> bytes:
         """Omits images, which can be recreated from the smaller video. Adds the ``trackers`` of an
@@ -164,9 +197,6 @@ class _HourFiles(RecordWriter):
             self.write_start_s = time.monotonic()
             try:
                 report.done += self._append(route, lines)
-            except WriterUnavailable as error:
-                report.away = error
-                _, _, fault = str(error).rpartition(": ")  # without the file, which changes hourly
             except (OSError, HistoryError, SinkError) as error:
                 report.away = WriterUnavailable(f"cannot write {route}: {error}")
                 fault = getattr(error, "strerror", None) or str(error)
@@ -182,31 +212,60 @@ class _HourFiles(RecordWriter):
     def _append(self, route: str, lines: Sequence[OutboxEntry]) -> list[int]:
         """Keeps no file open between calls, so that retention can reclaim its space."""
         camera, _, name = route.partition("/")
-        path = self._folder_of(camera) / name
-        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        file = LineFile(path, sync=False, is_own=True)
-        with locked_folder(path.parent), closing(file):
-            done = file.deliver(lines).done
+        path = f"{self._folder_of(camera)}/{name}"
+        hour = os.path.dirname(path)
+        data = b"".join(line.payload + b"\n" for line in lines)
+        try:
+            with locked_folder(hour):
+                append_lines(path, data)
+        except FileNotFoundError:
+            Path(hour).mkdir(parents=True, exist_ok=True, mode=0o700)
+            with locked_folder(hour):
+                append_lines(path, data)
 
-        for line in lines:
-            self._sync_if_active(camera, path, line.payload)
-        return done
+        if route in self.last_counts:
+            self.syncer.add(Path(path))
+            # Taken out and put back, because the dispatcher may note a later record at any moment.
+            last_count = self.last_counts.pop(route)
+            if all(line.id != last_count for line in lines):
+                self.last_counts.setdefault(route, last_count)
+        return [line.sequence for line in lines]
 
-    def _sync_if_active(self, camera: str, file: Path, record: bytes) -> None:
-        has_new_counts = _NEW_COUNTS.search(record)
-        if has_new_counts:
-            self.syncer.add(file)
 
-        if b'"outputs":{' not in record:
-            return
-        if b'"type":"detections"' not in record:
-            self.cameras_without_boxes.add(camera)
-        objects = _OBJECT.findall(record)
-        boxes = [row[:4] for row in objects]
-        labels = [row[4].decode() for row in objects]
-        hold_s = self.movement[camera, file.name].hold_s(boxes, labels, loop_time())
-        if (has_new_counts or hold_s) and (captured := _CAPTURE_TIME.search(record)):
-            self.video_syncer.note_activity(camera, int(captured[1]), hold_s or HOLD_S)
+@lru_cache(maxsize=4)
+def _hour_path(hour: int) -> str:
+    """Returns the folder of the *hour* since 1970, within that of a camera."""
+    return str(hour_folder(Path(), hour * HOUR))
+
+
+def _documents_in(value: object) -> Iterator[_Document]:
+    """Yields *value* if it is a JSON object, and those that are its fields, directly or not."""
+    if isinstance(value, dict):
+        yield value
+        for field in value.values():
+            if isinstance(field, dict):
+                yield from _documents_in(field)
+
+
+def _has_new_counts(documents: Sequence[_Document]) -> bool:
+    for document in documents:
+        for name in _COUNT_LISTS:
+            field = document.get(name)
+            if isinstance(field, list | tuple) and field:
+                return True
+    return False
+
+
+def _objects_in(detections: Sequence[_Document]) -> tuple[list[list[float]], list[str]]:
+    """Returns the boxes and labels in these documents, which a custom operator may have made."""
+    boxes = []
+    labels = []
+    for document in detections:
+        with suppress(msgspec.ValidationError):
+            for item in msgspec.convert(document.get("items"), list[_Object]):
+                boxes.append(item.box)
+                labels.append(item.label)
+    return boxes, labels
 
 
 def live_end(hour: Path, app: str, frame: tuple[int, int]) -> tuple[str, str | None] | None:

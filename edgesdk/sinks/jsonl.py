@@ -37,6 +37,7 @@ _LONGEST_LINE = 64 << 20
 # Errors that may pass, so they do not prevent the sink from starting.
 _TRANSIENT_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS, errno.EMFILE, errno.ENFILE)
 _NEW_FILE_MODE = 0o640  # results show who is where
+_OPEN_FLAGS = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NOCTTY
 
 
 class JsonLinesSink(Sink):
@@ -67,10 +68,9 @@ class LineFile(RecordWriter):
 
     The images of ``results.jsonl`` are stored as
     ``results.pictures/CAMERA/TIME-APPLICATION-NAME.jpg`` and referenced by ``file`` in their
-    record. Each image is written before the line that references it. With *sync*, closing waits
+    record. Each image is written before the line that references it. Closing waits
     until the lines are on disk. The file is opened again if another program renames it, and may be
-    truncated, as logrotate does. A last line that is no record is an error, unless the file
-    *is_own*: a power cut can leave anything there.
+    truncated, as logrotate does. A last line that is no record is an error.
     """
 
     kind = "jsonl"
@@ -78,10 +78,8 @@ class LineFile(RecordWriter):
     batch_records = 256
     longest_pause_s = 2.0
 
-    def __init__(self, path: Path, *, sync: bool = True, is_own: bool = False) -> None:
+    def __init__(self, path: Path) -> None:
         self.rotation = Rotation()
-        self._sync = sync
-        self._is_own = is_own
         self.target = str(path)
         self._path = path
         self._mode = _NEW_FILE_MODE
@@ -205,9 +203,8 @@ class LineFile(RecordWriter):
     def close(self) -> None:
         if self._file < 0:
             return
-        if self._sync:
-            with contextlib.suppress(OSError):
-                os.fsync(self._file)
+        with contextlib.suppress(OSError):
+            os.fsync(self._file)
         os.close(self._file)
         self._file = -1
 
@@ -219,18 +216,14 @@ class LineFile(RecordWriter):
             file.write_bytes(jpeg)
 
     def _open(self) -> None:
-        file = os.open(
-            self._path,
-            os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NOCTTY,
-            self._mode,
-        )
+        file = os.open(self._path, _OPEN_FLAGS, self._mode)
         try:
             self._is_regular = stat.S_ISREG(os.fstat(file).st_mode)
             self._first_record_ns = 0
             if self._is_regular:
                 self._lock(file)
                 self._mode = stat.S_IMODE(os.fstat(file).st_mode)  # which rotation then keeps
-                self._length = _cut_torn_line(file, self._path, self._is_own)
+                self._length = _cut_torn_line(file, self._path, is_own=False)
         except BaseException:
             os.close(file)
             raise
@@ -252,10 +245,8 @@ class LineFile(RecordWriter):
         return os.path.samestat(on_disk, os.fstat(self._file))
 
     def _append(self, lines: bytes) -> None:
-        rest = memoryview(lines)
         try:
-            while rest:
-                rest = rest[os.write(self._file, rest) :]
+            _write_all(self._file, lines)
         except OSError:
             if self._is_regular:
                 self._truncate_partial_write()
@@ -267,6 +258,33 @@ class LineFile(RecordWriter):
             os.ftruncate(self._file, self._length)
         except OSError:
             self.close()  # reopening removes the partial line
+
+
+def append_lines(path: str, lines: bytes) -> None:
+    """Appends complete *lines* to a file of this node's own, which the caller has to itself.
+
+    It creates the file, and first removes a partial line that a crash has left. Raises OSError, and
+    has then added nothing.
+    """
+    file = os.open(path, _OPEN_FLAGS, _NEW_FILE_MODE)
+    try:
+        length = os.lseek(file, 0, os.SEEK_END)
+        if length and os.pread(file, 1, length - 1) != b"\n":
+            length = _cut_torn_line(file, Path(path), is_own=True)
+        try:
+            _write_all(file, lines)
+        except OSError:
+            with contextlib.suppress(OSError):
+                os.ftruncate(file, length)
+            raise
+    finally:
+        os.close(file)
+
+
+def _write_all(file: int, data: bytes) -> None:
+    rest = memoryview(data)
+    while rest:
+        rest = rest[os.write(file, rest) :]
 
 
 def last_lines(path: Path) -> list[bytes]:
@@ -326,7 +344,8 @@ def picture_file(record: dict[str, Any], name: str) -> str:
 
 
 def _cut_torn_line(file: int, path: Path, is_own: bool) -> int:
-    """Truncates *file* after its last complete line and returns its new length."""
+    """Truncates *file* after its last complete line and returns its new length. A power cut can
+    leave anything there, but unless the file *is_own*, what is no record raises SinkError."""
     size = os.fstat(file).st_size
     start = size
     tail = b""

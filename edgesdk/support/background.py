@@ -135,8 +135,9 @@ class BackgroundLoop:
 
     def wake(self) -> None:
         """Ends the pause, or causes one more step after the current one. Never waits for a step."""
-        self._is_woken = True
-        self._notify()
+        if not self._is_woken:  # or each call would wake the thread while it gathers
+            self._is_woken = True
+            self._notify()
 
     def stop(self, timeout_s: float | None = 0.0) -> None:
         """Starts no further step, and waits up to *timeout_s* for the thread's end. Idempotent."""

@@ -53,7 +53,7 @@ def refuses_lock_upgrades(folder: Path) -> bool:
 
 
 @contextmanager
-def locked_folder(folder: Path) -> Iterator[None]:
+def locked_folder(folder: Path | str) -> Iterator[None]:
     """Locks *folder* itself against other threads and processes, which needs no space on its disk.
 
     Raises OSError.

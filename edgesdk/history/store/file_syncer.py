@@ -30,7 +30,8 @@ class FileSyncer:
 
     def add(self, file: Path) -> None:
         """Syncs *file* within 5 s, and its folders, which may be new. Never waits."""
-        self._pending.update([file, *self._folders_of(file)])
+        if file not in self._pending:  # or else its folders follow it anyway
+            self._pending.update([file, *self._folders_of(file)])
         self._loop.start()
         self._loop.wake()
 
@@ -50,7 +51,7 @@ class FileSyncer:
         self._loop.stop(timeout_s)
 
     def _folders_of(self, file: Path) -> list[Path]:
-        return [folder for folder in file.parents if folder.is_relative_to(self._root)]
+        return list(file.parents)[: len(file.parts) - len(self._root.parts)]
 
     def _sync(self) -> None:
         # Files before their folders, so that one commit of the file system's journal serves both.

@@ -31,6 +31,8 @@ from edgesdk.support.files import other_user, write_atomically
 
 log = logging.getLogger(__name__)
 
+_KEPT_NAME_LENGTH = 55  # with the owner's id, 64 characters, like the longest name of a camera
+
 _ID_FILE = "history-owner"
 
 
@@ -170,8 +172,7 @@ class CameraFolders:
             return mark
 
     def _alternative_folder(self, camera: str) -> Path:
-        # 64 characters at most, like a camera's name.
-        return self.root / f"{camera[:55]}.{self.owner[:8]}"
+        return self.root / f"{camera[:_KEPT_NAME_LENGTH]}.{self.owner[:8]}"
 
     def _first_choice(self, camera: str, settings: RetentionSettings) -> Path:
         """Returns the folder to try first for *camera*, and takes it over if that is due."""
@@ -181,7 +182,10 @@ class CameraFolders:
             if claimed and ((mark := self.mark(claimed)) is None or mark.owner == self.owner):
                 return claimed
 
-        marks = self._marks()
+        # Reading all marks for each of some hundred cameras would take many seconds.
+        marks = self._marks(camera[:_KEPT_NAME_LENGTH])
+        if not self._folders or any(mark.owner != self.owner for mark in marks.values()):
+            marks = self._marks()
         for folder, mark in marks.items():
             if mark.former and mark.former.owner == self.owner and not other_user(folder):
                 log.warning("%s was adopted by another node, and is this node's again", folder)
@@ -214,10 +218,11 @@ class CameraFolders:
                 return folder
         return usual_folder
 
-    def _marks(self) -> dict[Path, FolderMark]:
-        """Returns the readable marks by folder, in the order of the names, without copies."""
+    def _marks(self, prefix: str = "") -> dict[Path, FolderMark]:
+        """Returns the readable marks by folder, in the order of the names, without copies. Only
+        names with *prefix* count."""
         marks = {}
-        for name in sorted(names_in(self.root)):
+        for name in sorted(name for name in names_in(self.root) if name.startswith(prefix)):
             with suppress(HistoryError, OSError):
                 mark = self.mark(self.root / name)
                 if mark is not None and mark.folder == name:

@@ -102,8 +102,9 @@ class LineMonitor(NodeService):
         lines = {name: counter.planned for name, counter in counters.items()}
         stream = self._streams.get(key)
         if stream is None or (stream.lines != lines and _ids(stream.lines) != _ids(lines)):
+            if stream is not None or not self._streams:  # a further one waits for the next check
+                self._loop.wake()
             stream = self._streams[key] = _Stream(lines)
-            self._loop.wake()
         stream.lines = lines
         return stream
 
