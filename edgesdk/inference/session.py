@@ -153,13 +153,16 @@ class CheckedSession(ABC):
                 self._slots.release()
 
     def _counted_run(self, inputs: Tensors, batch: int, submitted: bool = False) -> Tensors:
+        return self._counted(lambda: self._run(inputs, batch), batch, submitted)
+
+    def _counted(self, run: Callable[[], _T], batch: int, submitted: bool = False) -> _T:
         self._run_tokens.get()
         try:
             if self._unloaded and not submitted:
                 raise self._unloaded_error()
             start = time.perf_counter_ns()
             try:
-                outputs = self._run(inputs, batch)
+                outputs = run()
             except EdgeError:
                 self._count()
                 raise
@@ -221,12 +224,12 @@ class RenewableSession:
         threading.Thread(target=old.unload, name="unload", daemon=True).start()
 
     def infer(self, inputs: Mapping[str, NDArray[Any]]) -> Tensors:
-        return self._on_current_session(lambda session: session.infer(inputs))
+        return self.on_current_session(lambda session: session.infer(inputs))
 
     def submit(
         self, inputs: Mapping[str, NDArray[Any]], done: Callable[[Ticket], None] | None = None
     ) -> Ticket:
-        return self._on_current_session(lambda session: session.submit(inputs, done))
+        return self.on_current_session(lambda session: session.submit(inputs, done))
 
     def warm(self, batches: Sequence[int] = (), rounds: int = 3) -> dict[int, int]:
         return self._session.warm(batches, rounds)
@@ -234,7 +237,8 @@ class RenewableSession:
     def unload(self) -> None:
         self._session.unload()
 
-    def _on_current_session(self, call: Callable[[Session], _T]) -> _T:
+    def on_current_session(self, call: Callable[[Session], _T]) -> _T:
+        """Returns the result of *call* for the session that it wraps now."""
         while True:
             session = self._session
             try:

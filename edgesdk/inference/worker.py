@@ -12,7 +12,8 @@ import itertools
 import re
 import threading
 import time
-from dataclasses import replace
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from typing import Any, Literal
 
@@ -34,12 +35,14 @@ from edgesdk.inference.backend import (
 from edgesdk.inference.model_file import ModelFile
 from edgesdk.inference.session import CheckedSession
 from edgesdk.inference.worker_process import (
+    SIDE_LINES,
     Explain,
     Worker,
     amended,
     call_once,
     main,
     resolve_function,
+    run_on_line,
 )
 from edgesdk.support.child import MAX_OOM_SCORE, set_oom_score
 
@@ -77,6 +80,19 @@ def prepare_in_child(
     return artifact
 
 
+@dataclass(frozen=True)
+class Wrapper:
+    """Describes work around a session's inferences that is done in its worker.
+
+    There, ``factory(infer, *arguments)`` returns a function, which two threads may call at once.
+    *factory* is ``module:name``. ``infer(inputs)`` returns the outputs and the device's time in ns.
+    """
+
+    factory: str
+    arguments: tuple[Any, ...]
+    number: int = field(default_factory=itertools.count().__next__)
+
+
 class WorkerSession(CheckedSession):
     """Calls a session in *worker*, loaded there by the function *load*, ``module:name``.
 
@@ -100,6 +116,8 @@ class WorkerSession(CheckedSession):
         self._seconds = seconds
         self._compiles = compiles
         self._shapes: set[tuple[tuple[int, ...], ...]] = set()
+        self._batches: set[int] = set()  # those that have run
+        self._wrappers: set[int] = set()
         worker.join()
         self._line = worker.new_line() if compiles else None
         load_s = compile_limit_s.get() if compiles else LOAD_S
@@ -110,7 +128,34 @@ class WorkerSession(CheckedSession):
         except BaseException:
             self._leave()
             raise
-        super().__init__(spec)
+        super().__init__(spec, parallel=SIDE_LINES)
+
+    def install(self, wrapper: Wrapper) -> None:
+        """Creates *wrapper* in the worker, unless it is there. Raises as ``infer`` does."""
+        if wrapper.number not in self._wrappers:
+            self._call("install", self._number, wrapper, seconds=LOAD_S)
+            self._wrappers.add(wrapper.number)
+
+    def infer_through(self, wrapper: Wrapper, argument: object, batches: Sequence[int]) -> Any:
+        """Returns the result of *wrapper* for *argument*, which makes *batches* of these sizes.
+
+        Two such calls overlap, except for their inferences. Raises as ``infer`` does.
+        """
+
+        def run() -> Any:
+            self.install(wrapper)
+            may_compile = self._compiles and not self._batches.issuperset(batches)
+            result = self._worker.call(
+                f"{__name__}:infer_through",
+                *(self._number, wrapper.number, argument),
+                seconds=compile_limit_s.get() if may_compile else self._seconds,
+                line=self._line,
+                overlaps=True,
+            )
+            self._batches.update(batches)
+            return result
+
+        return self._counted(run, sum(batches))
 
     def _run(self, inputs: Tensors, batch: int) -> Tensors:
         shapes = tuple(array.shape for array in inputs.values())
@@ -120,6 +165,7 @@ class WorkerSession(CheckedSession):
         outputs: Tensors = self._call("infer", self._number, inputs, seconds=seconds, cancel=cancel)
         if len(self._shapes) < _KNOWN_SHAPES:
             self._shapes.add(shapes)
+        self._batches.add(batch)
         return outputs
 
     def _release(self) -> None:
@@ -136,7 +182,7 @@ class WorkerSession(CheckedSession):
 
     def _leave(self) -> None:
         if self._line is not None:
-            self._line.connection.close()
+            self._line.close()
         self._worker.leave()
 
 
@@ -276,6 +322,7 @@ def evidence(version: str) -> Literal["real", "stand-in"]:
 # The following functions run in the child.
 
 _sessions: dict[int, Session] = {}
+_wrapped: dict[int, dict[int, Callable[[Any], Any]]] = {}  # by session and wrapper
 _numbers = itertools.count(1)
 
 
@@ -298,6 +345,30 @@ def infer(number: int, inputs: Tensors) -> Tensors:
     return _sessions[number].infer(inputs)
 
 
+def install(number: int, wrapper: Wrapper) -> None:
+    """Creates a wrapper of a session in the child."""
+    session = _sessions[number]
+
+    def run(inputs: Tensors) -> tuple[Tensors, int]:
+        start_ns = time.monotonic_ns()
+        outputs = session.infer(inputs)
+        device_ns = time.monotonic_ns() - start_ns
+        # A runtime may write its next outputs to the same arrays, while these are being decoded.
+        return {name: array.copy() for name, array in outputs.items()}, device_ns
+
+    def infer(inputs: Tensors) -> tuple[Tensors, int]:
+        return run_on_line(lambda: run(inputs))
+
+    function = resolve_function(wrapper.factory)(infer, *wrapper.arguments)
+    _wrapped.setdefault(number, {})[wrapper.number] = function
+
+
+def infer_through(number: int, wrapper: int, argument: object) -> Any:
+    """Calls a wrapper of a session in the child, on a side line."""
+    return _wrapped[number][wrapper](argument)
+
+
 def unload(number: int) -> None:
     """Unloads a session in the child."""
+    _wrapped.pop(number, None)
     _sessions.pop(number).unload()

@@ -2,15 +2,22 @@
 
 :class:`Worker` is the parent's side and :func:`main` is the child's. They exchange pickles over a
 private socket pair.
+
+A *line* is a connection to one thread of the child, which runs its calls one at a time. A line has
+up to two *side lines*. Their calls overlap, get their large arrays through shared memory, and pass
+only their use of the runtime to the line's thread, because some runtimes are bound to one thread.
 """
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
+import errno
 import importlib
+import mmap
 import os
 import pickle
+import queue
 import re
 import select
 import signal
@@ -20,8 +27,9 @@ import subprocess
 import tempfile
 import threading
 import time
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -29,24 +37,106 @@ from edgesdk.errors import Cancelled, DeviceLost, EdgeError, InferFailed, Worker
 from edgesdk.inference.backend import Progress
 from edgesdk.inference.discovery import DEVICES, all_declared_devices
 from edgesdk.support.child import python_command, receive_into
+from edgesdk.support.files import memory_file
 
 Explain = Callable[[EdgeError, str], EdgeError]
 """Returns the error to raise for a failed call, given the child's output during that call."""
+PackedError = tuple[type[EdgeError], str, dict[str, Any]]
 
 _OUTPUT_BYTES = 4000
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 _CANCEL_POLL_S = 0.1
 _NEW_LINE = "new line"
+_NEW_SIDE_LINE = "new side line"
 _START = "from edgesdk.inference.worker_process import main; main(int(sys.argv[1]))"
 _COUNT = struct.Struct("=Q")
+_SMALL_ARRAY_BYTES = 16 << 10  # up to this size, a copy in the pickle costs less than a write
+
+SIDE_LINES = 2
+_T = TypeVar("_T")
+_Tasks = queue.SimpleQueue[Callable[[], None] | None]
+
+
+class SharedMemory:
+    """Holds the file *descriptor*, which it owns. The file has no name, so that it disappears with
+    the last process that has it open."""
+
+    def __init__(self, descriptor: int) -> None:
+        self.file = os.fdopen(descriptor, "r+b", buffering=0)
+        self._view = memoryview(b"")
+
+    def write(self, parts: list[memoryview]) -> None:
+        """Stores *parts* one after another, without holding the GIL. Raises OSError."""
+        if os.pwritev(self.file.fileno(), parts, 0) < sum(part.nbytes for part in parts):
+            raise OSError(errno.ENOMEM, os.strerror(errno.ENOMEM))
+
+    def parts(self, sizes: list[int]) -> list[memoryview]:
+        """Returns views of the written parts, which have these *sizes* in bytes."""
+        if sum(sizes) > len(self._view):
+            self._view = memoryview(mmap.mmap(self.file.fileno(), 0))
+
+        parts = []
+        start = 0
+        for size in sizes:
+            parts.append(self._view[start : start + size])
+            start += size
+        return parts
+
+    def close(self) -> None:
+        self._view = memoryview(b"")
+        self.file.close()
 
 
 class Line:
-    """A connection to one thread of the child. It carries one call at a time."""
+    """Carries the calls to one thread of the child. Only a side line has *memory*. Thread-safe."""
 
-    def __init__(self, connection: socket.socket) -> None:
+    def __init__(self, connection: socket.socket, memory: SharedMemory | None = None) -> None:
         self.connection = connection
+        self.memory = memory
         self.lock = threading.Lock()
+        self._side_lines: list[Line] = []
+        self._idle_side_lines: queue.SimpleQueue[Line] = queue.SimpleQueue()
+
+    @contextlib.contextmanager
+    def alone(self) -> Iterator[Line]:
+        """Yields this line once no other call is in flight on it or its side lines. The time limit
+        of a call thus never includes a load that is ahead of it."""
+        with self.lock, contextlib.ExitStack() as stack:
+            for _ in self._side_lines:
+                stack.callback(self._idle_side_lines.put, self._idle_side_lines.get())
+            yield self
+
+    @contextlib.contextmanager
+    def side_line(self) -> Iterator[Line]:
+        """Yields an idle side line. Raises OSError if it lacks memory or descriptors for one."""
+        with self.lock:
+            if self._idle_side_lines.empty() and len(self._side_lines) < SIDE_LINES:
+                memory = SharedMemory(memory_file("edgesdk-images"))
+                line = Line(self.branch(_NEW_SIDE_LINE, memory.file.fileno()), memory)
+                self._side_lines.append(line)
+            else:
+                line = self._idle_side_lines.get()
+        try:
+            yield line
+        finally:
+            self._idle_side_lines.put(line)
+
+    def branch(self, kind: str, *descriptors: int) -> socket.socket:
+        """Returns a new connection of that *kind* to the child. The caller holds the lock."""
+        parent_end, child_end = socket.socketpair()
+        # If the child has died, the first call on the connection reports it.
+        with child_end, contextlib.suppress(OSError):
+            send(self.connection, (kind, ()))
+            socket.send_fds(self.connection, [b"\0"], [child_end.fileno(), *descriptors])
+        return parent_end
+
+    def close(self) -> None:
+        """Closes it with its side lines, which ends their threads in the child."""
+        for line in self._side_lines:
+            line.close()
+        self.connection.close()
+        if self.memory is not None:
+            self.memory.close()
 
 
 class Worker:
@@ -86,6 +176,7 @@ class Worker:
         *arguments: Any,
         seconds: float,
         line: Line | None = None,
+        overlaps: bool = False,
         progress: Progress | None = None,
         cancel: threading.Event | None = None,
     ) -> Any:
@@ -94,14 +185,16 @@ class Worker:
 
         Raises WorkerCrashed if the child dies. The child is killed if it does not respond within
         *seconds* or reports DeviceLost (both raise DeviceLost), and when *cancel* is set (raises
-        Cancelled). *progress* receives the child's calls of :func:`report`.
+        Cancelled). *progress* receives the child's calls of :func:`report`. A call that *overlaps*
+        runs on a side line, and must not keep the arrays among its *arguments*.
         """
         line = line or self._main
-        with line.lock:
+        with line.side_line() if overlaps else line.alone() as line:
             start = os.fstat(self._output.fileno()).st_size
             try:
-                line.connection.settimeout(seconds)
-                send(line.connection, (function, arguments))
+                if line.connection.gettimeout() != seconds:
+                    line.connection.settimeout(seconds)
+                send(line.connection, (function, arguments), line.memory)
                 error, result = self._answer(line.connection, seconds, progress, cancel)
             except TimeoutError:
                 error = DeviceLost(f"{self._name} did not respond within {seconds:g} s")
@@ -120,14 +213,10 @@ class Worker:
 
     def new_line(self) -> Line:
         """Starts a thread in the child, for calls that must not wait for those of other lines.
-        The thread ends when the caller closes the line's connection.
+        The thread ends when the caller closes the line.
         """
-        parent_end, child_end = socket.socketpair()
-        # If the child has died, the first call on the line reports it.
-        with child_end, self._main.lock, contextlib.suppress(OSError):
-            send(self._main.connection, (_NEW_LINE, ()))
-            socket.send_fds(self._main.connection, [b"\0"], [child_end.fileno()])
-        return Line(parent_end)
+        with self._main.lock:
+            return Line(self._main.branch(_NEW_LINE))
 
     def join(self) -> bool:
         """Adds a user. Returns False if the child has already ended."""
@@ -141,7 +230,7 @@ class Worker:
             self._users -= 1
             if self._users <= 0:
                 self._kill()
-                self._main.connection.close()
+                self._main.close()
 
     def _answer(
         self,
@@ -165,7 +254,7 @@ class Worker:
             if kind == "result":
                 return None, value
             if kind == "error":
-                return _rebuild_error(*value), None
+                return unpacked_error(*value), None
             if progress is not None:
                 progress(*value)
 
@@ -217,7 +306,13 @@ def amended(error: EdgeError, text: str) -> EdgeError:
     return error
 
 
-def _rebuild_error(kind: type[EdgeError], message: str, fields: dict[str, Any]) -> EdgeError:
+def packed_error(error: EdgeError) -> PackedError:
+    """Returns *error* in the form that can be pickled, for :func:`unpacked_error`."""
+    return type(error), str(error), vars(error)
+
+
+def unpacked_error(kind: type[EdgeError], message: str, fields: dict[str, Any]) -> EdgeError:
+    """Returns the error that :func:`packed_error` has taken apart."""
     # Not by pickle, which cannot pass keyword arguments to an exception's constructor.
     error = kind.__new__(kind)
     error.args = (message,)
@@ -228,6 +323,7 @@ def _rebuild_error(kind: type[EdgeError], message: str, fields: dict[str, Any]) 
 # The following functions run in the child.
 
 _parent: socket.socket | None = None
+_side_line = threading.local()
 
 
 def resolve_function(function: str) -> Callable[..., Any]:
@@ -260,16 +356,62 @@ def _exit_with_parent(descriptor: int) -> None:
     os._exit(0)
 
 
+def run_on_line(function: Callable[[], _T]) -> _T:
+    """Calls *function* on the thread of the line to which the caller's side line belongs."""
+    answers: queue.SimpleQueue[_T | Exception] = queue.SimpleQueue()
+
+    def run() -> None:
+        try:
+            answers.put(function())
+        except Exception as error:
+            answers.put(error)
+
+    _side_line.tasks.put(run)
+    answer = answers.get()
+    if isinstance(answer, Exception):
+        raise answer
+    return answer
+
+
 def _serve(connection: socket.socket) -> None:
-    with connection, contextlib.suppress(EOFError, OSError):
+    """Runs the calls of a line, and the tasks of its side lines."""
+    tasks = _Tasks()
+    threading.Thread(target=_read_calls, args=(connection, tasks), daemon=True).start()
+    with connection, contextlib.suppress(OSError):
+        while (task := tasks.get()) is not None:
+            task()
+            del task  # its arguments may be large
+
+
+def _read_calls(connection: socket.socket, tasks: _Tasks) -> None:
+    try:
+        with contextlib.suppress(EOFError, OSError):
+            while True:
+                _read_call(connection, tasks)
+    finally:
+        tasks.put(None)
+
+
+def _read_call(connection: socket.socket, tasks: _Tasks) -> None:
+    function, arguments = receive(connection)
+    if function not in (_NEW_LINE, _NEW_SIDE_LINE):
+        tasks.put(lambda: send(connection, _outcome(function, arguments)))
+        return
+
+    descriptors = socket.recv_fds(connection, 1, 2)[1]
+    line = socket.socket(fileno=descriptors[0])
+    if function == _NEW_LINE:
+        serve = partial(_serve, line)
+    else:
+        serve = partial(_serve_side_line, line, SharedMemory(descriptors[1]), tasks)
+    threading.Thread(target=serve, daemon=True).start()
+
+
+def _serve_side_line(connection: socket.socket, memory: SharedMemory, tasks: _Tasks) -> None:
+    _side_line.tasks = tasks
+    with connection, contextlib.closing(memory), contextlib.suppress(EOFError, OSError):
         while True:
-            function, arguments = receive(connection)
-            if function == _NEW_LINE:
-                for descriptor in socket.recv_fds(connection, 1, 1)[1]:
-                    line = socket.socket(fileno=descriptor)
-                    threading.Thread(target=_serve, args=(line,), daemon=True).start()
-            else:
-                send(connection, _outcome(function, arguments))
+            send(connection, _outcome(*receive(connection, memory)))
 
 
 def _outcome(function: str, arguments: tuple[Any, ...]) -> tuple[str, Any]:
@@ -281,26 +423,39 @@ def _outcome(function: str, arguments: tuple[Any, ...]) -> tuple[str, Any]:
     except Exception as raised:
         error = InferFailed(f"{type(raised).__name__}: {raised}")
     ctypes.CDLL(None).fflush(None)  # a native library's log is buffered when it goes to a file
-    return "error", (type(error), str(error), vars(error))
+    return "error", packed_error(error)
 
 
-def send(connection: socket.socket, message: object) -> None:
-    """Sends *message*. Arrays are written from their own memory, without a copy into the pickle."""
-    buffers: list[pickle.PickleBuffer] = []
-    head = pickle.dumps(message, protocol=5, buffer_callback=buffers.append)
-    parts = [buffer.raw() for buffer in buffers]
-    index = pickle.dumps((head, [part.nbytes for part in parts]))
+def send(connection: socket.socket, message: object, memory: SharedMemory | None = None) -> None:
+    """Sends *message*. Large arrays go through *memory*, or else are written from their own memory,
+    without a copy into the pickle."""
+    parts: list[memoryview] = []
+
+    def stays_in_pickle(buffer: pickle.PickleBuffer) -> bool:
+        part = buffer.raw()
+        if part.nbytes > _SMALL_ARRAY_BYTES:
+            parts.append(part)
+        return part.nbytes <= _SMALL_ARRAY_BYTES
+
+    head = pickle.dumps(message, protocol=5, buffer_callback=stays_in_pickle)
+    sizes = [part.nbytes for part in parts]
+    if memory is not None:
+        memory.write(parts)
+        parts.clear()
+
+    index = pickle.dumps((head, sizes))
     connection.sendall(_COUNT.pack(len(index)) + index)
     for part in parts:
-        if part.nbytes:
-            connection.sendall(part)
+        connection.sendall(part)
 
 
-def receive(source: socket.socket) -> Any:
-    """Returns the next message. Raises EOFError if the other side has closed the socket."""
+def receive(source: socket.socket, memory: SharedMemory | None = None) -> Any:
+    """Returns the next message. Arrays in *memory* are valid until the one after it. Raises
+    EOFError if the other side has closed the socket."""
     (size,) = _COUNT.unpack(_read(source, _COUNT.size))
     head, sizes = pickle.loads(_read(source, size))  # noqa: S301 - from our own process
-    return pickle.loads(head, buffers=[_read(source, n) for n in sizes])  # noqa: S301
+    parts = [_read(source, size) for size in sizes] if memory is None else memory.parts(sizes)
+    return pickle.loads(head, buffers=parts)  # noqa: S301
 
 
 def _read(source: socket.socket, size: int) -> memoryview:

@@ -73,6 +73,7 @@ class Codec:
     image_bytes: int
     picture_bytes: int
     form: int
+    warns_of_unlabelled_classes = True
 
     def __init__(self, card: ModelCard, variant: Variant, spec: IOSpec | None = None) -> None:
         inputs = card.inputs_of(variant)
@@ -231,6 +232,13 @@ class Codec:
             values.append(detections)
         return values
 
+    def warn_of_unlabelled_classes(self, values: Sequence[Value]) -> None:
+        """Logs what decode() would, for *values* that another process has decoded."""
+        for value in values:
+            if isinstance(value, Detections):
+                for label_id in set(value.label_ids.tolist()):
+                    self._name_of(label_id)
+
     def by_role(self, outputs: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
         """Returns the outputs by role, or all of them by name if there are no roles. Quantised
         outputs are converted to float32.
@@ -355,7 +363,8 @@ class Codec:
         name = self._labels.get(label_id)
         if name:
             return name
-        if self._labels and label_id not in self._warned_class_ids:
+        is_new = label_id not in self._warned_class_ids
+        if self._labels and is_new and self.warns_of_unlabelled_classes:
             self._warned_class_ids.add(label_id)
             text = "%s: the model reports the class %d, which the card has no label for"
             log.warning(text, self.card.name, label_id)

@@ -219,14 +219,22 @@ class ImageEncoder:
         """Does the first half of encode(): crop, resize and colour conversion. Encoding the results
         produces the same bytes. The arrays are new, unless an image has that form already.
         """
+        planned = [
+            self._plan(image)
+            for image in images
+            if not isinstance(image, InputImage | ResizedImage)
+        ]
+        arrays = np.empty((len(planned), *self._resized_format.shape), np.uint8)
+        if planned:  # in one call, because each one must wait for the GIL afterwards
+            self._resized_format.fill(arrays, [job for job, _ in planned])
+        new_images = map(ResizedImage, arrays, [geometry for _, geometry in planned])
+
         resized = []
         for image in images:
             if isinstance(image, InputImage):
-                image = self._pixels_of(image)
-            elif not isinstance(image, ResizedImage):
-                job, geometry = self._plan(image)
-                image = ResizedImage(self._resized_format.convert(*job), geometry)
-            resized.append(image)
+                resized.append(self._pixels_of(image))
+            else:
+                resized.append(image if isinstance(image, ResizedImage) else next(new_images))
         return resized
 
     def shrink_planes(self, image: Image) -> ResizedPlanes | None:

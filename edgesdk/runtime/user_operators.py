@@ -90,7 +90,7 @@ class RemoteOperator:
         return [self._detached(call, copy=True) for call in calls]
 
     def encode(
-        self, calls: Sequence[OperatorCall], *, exact: bool = False
+        self, calls: Sequence[OperatorCall], *, exact: bool = False, options: object = ()
     ) -> tuple[Any, Sequence[Any]]:
         # Regions of frames are always copied, because sums over an array depend on its strides.
         return [self._detached(call, copy=False) for call in calls], [None] * len(calls)

@@ -11,11 +11,12 @@ import logging
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, islice
 from typing import Any
 
 from edgesdk.errors import Cancelled, EdgeError
 from edgesdk.models.preprocess import InputImage, ResizedImage
+from edgesdk.models.worker_codec import DecodedBatch
 from edgesdk.runtime.execution.request import (
     Outcome,
     PreparedInputs,
@@ -32,13 +33,15 @@ from edgesdk.support.log import ThrottledLogger
 _throttled_log = ThrottledLogger(logging.getLogger(__name__))
 
 
-def detach(request: Request, model: Runnable) -> None:
-    """Replaces the images of *request* by resized copies.
+def detach(requests: Sequence[Request], model: Runnable) -> None:
+    """Replaces the images of *requests* by resized copies.
 
-    That frees their ring slot and allows a retry. A client's tensor needs no copy.
+    That frees their ring slots and allows a retry. A client's tensor needs no copy.
     """
-    if not _is_tensor(request):
-        request.images = model.shrink(request.images)
+    requests = [request for request in requests if not _is_tensor(request)]
+    resized = iter(model.shrink([image for request in requests for image in request.images]))
+    for request in requests:
+        request.images = list(islice(resized, len(request.images)))
 
 
 def _is_tensor(request: Request) -> bool:
@@ -49,11 +52,11 @@ def prepare(request: Request) -> None:
     """Does as much of a waiting request's preprocessing as is independent of its future batch."""
     model = runnable_of(request)
     started_ns = time.monotonic_ns()
-    detach(request, model)
+    detach([request], model)
 
     fills_batch = len(request.images) == model.max_batch
     if fills_batch and may_run(model, [request]):  # encoding also takes samples for the device
-        inputs, geometries = model.encode(request.images, exact=request.exact)
+        inputs, geometries = _encode_images(model, request.images, [request])
         elapsed_ns = time.monotonic_ns() - started_ns
         request.prepared = PreparedInputs(model, inputs, geometries, elapsed_ns)
 
@@ -79,6 +82,13 @@ class InferredBatch:
     encoded_ns: int
     inferred_ns: int
     early_prepare_ns: int
+
+    @property
+    def device_ns(self) -> int:
+        """Returns the time of the inference itself, as nearly as it is known."""
+        if isinstance(self.outputs, DecodedBatch):
+            return self.outputs.infer_ns
+        return self.inferred_ns - self.encoded_ns
 
     def outcomes(self) -> list[Outcome]:
         """Decodes the outputs and returns one outcome per request; see :func:`run_batch`."""
@@ -121,14 +131,23 @@ class InferredBatch:
         In a serial batch, a request has only its share of them, and waits for the rest.
         """
         is_serial = isinstance(self.outputs, SerialBatch)
+        if isinstance(self.outputs, DecodedBatch):
+            is_serial = self.outputs.inferences > 1
         share = image_count / sum(self.image_counts) if is_serial else 1
         wait_for_others_ns = int((1 - share) * self._duration_ns(decode_ns))
         wait_for_device_ns = self.started_ns - request.submitted_ns - self.early_prepare_ns
         wait_for_decoding_ns = decode_start_ns - self.inferred_ns
+        queue_ns = max(0, wait_for_device_ns + wait_for_decoding_ns) + wait_for_others_ns
+        prepare_ns = self.encoded_ns - self.started_ns + self.early_prepare_ns
+        if isinstance(self.outputs, DecodedBatch):
+            worker_ns = self.outputs.encode_ns + self.device_ns + self.outputs.decode_ns
+            queue_ns += int(share * max(0, self.inferred_ns - self.encoded_ns - worker_ns))
+            prepare_ns += self.outputs.encode_ns
+            decode_ns += self.outputs.decode_ns
         return Times(
-            queue=max(0, wait_for_device_ns + wait_for_decoding_ns) + wait_for_others_ns,
-            prepare=int(share * (self.encoded_ns - self.started_ns + self.early_prepare_ns)),
-            infer=int(share * (self.inferred_ns - self.encoded_ns)),
+            queue=queue_ns,
+            prepare=int(share * prepare_ns),
+            infer=int(share * self.device_ns),
             decode=int(share * decode_ns),
         )
 
@@ -181,21 +200,25 @@ def _encode(requests: Sequence[Request], model: Runnable) -> tuple[Any, Sequence
     prepared, first_request.prepared = first_request.prepared, None
 
     if len(requests) > 1:
-        images: list[Any] = []
-        for request in requests:
-            detach(request, model)
-            images.extend(request.images)
-        is_exact = any(request.exact for request in requests)
-        inputs, geometries = model.encode(images, exact=is_exact)
+        detach(requests, model)
+        images = [image for request in requests for image in request.images]
+        inputs, geometries = _encode_images(model, images, requests)
         return inputs, geometries, 0
 
     if prepared is not None and prepared.model is model:
         return prepared.inputs, prepared.geometries, prepared.elapsed_ns
 
-    inputs, geometries = model.encode(first_request.images, exact=first_request.exact)
+    inputs, geometries = _encode_images(model, first_request.images, requests)
     if not isinstance(first_request.images[0], ResizedImage | InputImage):
         first_request.images = ()  # frees their slot in the ring
     return inputs, geometries, 0
+
+
+def _encode_images(
+    model: Runnable, images: Sequence[Any], requests: Sequence[Request]
+) -> tuple[Any, Sequence[Any]]:
+    is_exact = any(request.exact for request in requests)
+    return model.encode(images, exact=is_exact, options={request.options for request in requests})
 
 
 def _failure_outcomes(

@@ -95,10 +95,19 @@ class ActiveBatch:
     now_ns: InitVar[int]
     hung_after_ns: int = 0
     """The time after which it counts as hung."""
+    can_be_followed: bool = False
+    """Whether the lane's next batch may start before it has ended."""
+    follows_another: bool = False
+    """Whether it has started while the lane's previous batch was still running."""
+    holds_lane: bool = True
+    """Whether the scheduler has yet to be told of its end."""
+    expected_ns: int = 0
+    device_ns: int = 0
+    """The time of its inference alone, once that has ended."""
 
     def __post_init__(self, now_ns: int) -> None:
-        expected_ns = max(0, self.batch.ends_ns - now_ns)
-        self.hung_after_ns = now_ns + _HANG_FACTOR * expected_ns + _HANG_MARGIN_NS
+        self.expected_ns = max(0, self.batch.ends_ns - now_ns)
+        self.hung_after_ns = now_ns + _HANG_FACTOR * self.expected_ns + _HANG_MARGIN_NS
 
 
 def _is_device_fault(error: BaseException | None) -> bool:
@@ -122,6 +131,11 @@ class DeviceRecovery:
     def register(self, model: Runnable, instances: Sequence[Runnable]) -> None:
         """Records the instance of *model* that each device runs."""
         self._instances[model] = {instance.runs_on: instance for instance in instances}
+
+    def instance(self, model: Runnable, device: DeviceState) -> Runnable:
+        """Returns the instance of *model* that runs the batches of *device*."""
+        instances = self._instances[model]
+        return instances.get(device.name, instances[model.runs_on])
 
     def forget(self, model: Runnable) -> None:
         self._instances.pop(model, None)
@@ -148,12 +162,10 @@ class DeviceRecovery:
         it without a fault.
         """
         model = runnable_of(requests[0])
-        instances = self._instances[model]
-        if len(instances) > 1:
-            for request in requests:
-                detach(request, model)  # a retry needs the images
+        if len(self._instances[model]) > 1:
+            detach(requests, model)  # a retry needs the images
 
-        instance = instances.get(device.name, instances[model.runs_on])
+        instance = self.instance(model, device)
         if not may_run(instance, requests):
             return self._run_on_this_machine(requests, instance, device), False
 

@@ -7,7 +7,8 @@ promised in advance to a frame group).
 Each batch goes to the device that will finish it first, based on measured costs. A device has one
 *lane*, a thread, per concurrent inference. While requests are waiting, the *host stage*
 preprocesses the next ones and decodes the previous batch, so that the lane does little besides
-inference.
+inference. Where a worker process does that work, the lane has a second thread instead; see
+:mod:`~edgesdk.runtime.execution.lookahead`. A *slot* is one thread's place on a lane.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -30,6 +31,8 @@ from edgesdk.runtime.execution.device_recovery import (
 )
 from edgesdk.runtime.execution.host_stage import HostStage
 from edgesdk.runtime.execution.job_table import JobTable
+from edgesdk.runtime.execution.limits import MAX_APPLICATIONS, MAX_INFERENCES
+from edgesdk.runtime.execution.lookahead import Lookahead, can_be_followed
 from edgesdk.runtime.execution.request import (
     Outcome,
     Request,
@@ -46,6 +49,7 @@ from edgesdk.support.time_units import MICROSECOND, MILLISECOND, SECOND
 log = logging.getLogger(__name__)
 
 MAX_LANES = 8
+"""A lane's first slot has the lane's number, and its second one this much more."""
 _MAX_MODELS = 64
 _MIN_OVERLAP_COST_NS = 500 * MICROSECOND
 """For shorter inferences, passing work to the host stage costs more time than it hides."""
@@ -53,7 +57,7 @@ _REMOVAL_RETRY_S = 0.02
 
 _WATCHDOG_INTERVAL_NS = 100 * MILLISECOND
 _WATCHDOG_LANE = -1
-"""Stands for the watchdog's thread among the lanes that have a thread."""
+"""Stands for the watchdog's thread among the slots that have a thread."""
 _NEVER_NS = 1 << 62
 
 
@@ -70,6 +74,7 @@ class Executor:
         overlap: Enables the :class:`~edgesdk.runtime.execution.host_stage.HostStage`.
 
     Attributes:
+        device_ns: The time of all inferences so far, without the host's steps around them.
         on_backlog: Receives the model and expected duration of each batch that leaves jobs of that
             model waiting. It is called with the lock held.
     """
@@ -84,6 +89,7 @@ class Executor:
         overlap: bool = False,
     ) -> None:
         self.device = device
+        self.device_ns = 0
         self.on_backlog: Callable[[Runnable, int], None] | None = None
         self._report = report
         self._lanes_per_device = lanes
@@ -95,13 +101,20 @@ class Executor:
         self._is_started = False
         self._is_stopping = False
         self._threads: list[threading.Thread] = []
-        self._served_lanes: set[int] = set()
-        """The lanes with a thread that is not hung."""
+        self._served_slots: set[int] = set()
+        """The slots with a thread that is not hung."""
         self._active: dict[int, ActiveBatch] = {}
-        """The running batches, by lane."""
+        """The running batches, by slot."""
         self._utilisation = BusyShare()
 
-        self._scheduler = Scheduler(devices=self._max_lanes, max_models=_MAX_MODELS)
+        self._scheduler = Scheduler(
+            devices=self._max_lanes,
+            max_models=_MAX_MODELS,
+            # During a reload, those of two plans are open. Recordings have an application too.
+            max_apps=2 * MAX_APPLICATIONS + 1,
+            max_streams=4 * MAX_INFERENCES,  # the rest is for smaller inputs, which are optional
+        )
+        self._lookahead = Lookahead(self._scheduler)
         self._jobs = JobTable()
         self._recovery = DeviceRecovery(self._on_device_changed)
         self._models = ScheduledModels(self._scheduler, self._recovery)
@@ -226,16 +239,26 @@ class Executor:
         give_up_s = time.monotonic() + timeout
         while True:
             with self._lock, suppress(UsageError):  # the model is still in use
-                if model in self._successors:
-                    self._models.remove(self._successors[model])
-                    self._unlisted.discard(self._successors.pop(model))
-                if model in self._models:
-                    self._models.remove(model)
-                    self._unlisted.discard(model)
-                return True
+                if not self._has_released_batch(model):
+                    self._remove_model(model)
+                    return True
             if self._is_stopping or time.monotonic() >= give_up_s:
                 return False
             time.sleep(_REMOVAL_RETRY_S)
+
+    def _has_released_batch(self, model: Runnable) -> bool:
+        """Returns whether *model* runs a batch that the scheduler takes for done."""
+        models = (model, self._successors.get(model))
+        released = (active for active in self._active.values() if not active.holds_lane)
+        return any(active.requests[0].model in models for active in released)
+
+    def _remove_model(self, model: Runnable) -> None:
+        if model in self._successors:
+            self._models.remove(self._successors[model])
+            self._unlisted.discard(self._successors.pop(model))
+        if model in self._models:
+            self._models.remove(model)
+            self._unlisted.discard(model)
 
     def reconsider(self, model: Runnable, items: int, left_ns: int) -> None:
         """Lowers a stale cost estimate after a group of *model* was dropped.
@@ -378,7 +401,7 @@ class Executor:
             for (model, items), job_count in job_counts.items():
                 if model in self._models and items:
                     work_ns += job_count * self._models.cost_mean(model, items)
-            lane_count = len(self._served_lanes - {_WATCHDOG_LANE})
+            lane_count = len(_lanes_of(self._served_slots - {_WATCHDOG_LANE}))
             return work_ns // max(1, lane_count)
 
     def utilisation(self) -> float:
@@ -502,7 +525,7 @@ class Executor:
 
     def _device_deadline_ns(self, deadline_ns: int) -> int:
         """Returns when a device must finish, so that the host stage can meet *deadline_ns*."""
-        return max(0, deadline_ns - self._host.hidden_ns)
+        return max(0, deadline_ns - self._host.hidden_ns - self._lookahead.lead_ns)
 
     def _take_drops(self) -> list[Outcome]:
         """Takes the requests that the scheduler dropped. Call it with the lock held."""
@@ -511,14 +534,14 @@ class Executor:
 
     # The lanes' threads.
 
-    def _serve_lane(self, lane: int, device: DeviceState) -> None:
-        while (active := self._wait_for_batch(lane, device)) is not None:
-            if not self._run_batch(lane, active):
-                return  # the batch was abandoned, and another thread has this lane
+    def _serve_lane(self, slot: int, device: DeviceState) -> None:
+        while (active := self._wait_for_batch(slot, device)) is not None:
+            if not self._run_batch(slot, active):
+                return  # the batch was abandoned, and another thread has this slot
             del active  # releases the frames: this thread may wait a long time for its next batch
 
-    def _wait_for_batch(self, lane: int, device: DeviceState) -> ActiveBatch | None:
-        """Returns the next batch of *lane*, or None on shutdown. Reports drops while it waits."""
+    def _wait_for_batch(self, slot: int, device: DeviceState) -> ActiveBatch | None:
+        """Returns the next batch of *slot*, or None on shutdown. Reports drops while it waits."""
         while True:
             active = None
             with self._lock:
@@ -526,11 +549,13 @@ class Executor:
                     return None
                 now_ns = time.monotonic_ns()
                 # The scheduler returns a batch, the time at which to ask again, or None.
-                decision = self._scheduler.next(lane, now_ns) if self._jobs else None
+                decision = None
+                if self._jobs and self._free_lane(slot, now_ns):
+                    decision = self._scheduler.next(slot % MAX_LANES, now_ns)
                 drop_outcomes = self._take_drops() if self._jobs else []
 
                 if isinstance(decision, Batch):
-                    active = self._begin_batch(lane, device, decision, now_ns)
+                    active = self._begin_batch(slot, device, decision, now_ns)
                 elif not drop_outcomes:
                     # Without a time, the next submission wakes this thread.
                     timeout_s = None if decision is None else max(0.0, (decision - now_ns) / SECOND)
@@ -541,22 +566,35 @@ class Executor:
             if active is not None:
                 return active
 
+    def _free_lane(self, slot: int, now_ns: int) -> bool:
+        """Returns whether *slot* may take a batch, and releases that of the lane's other slot if
+        necessary. Call it with the lock held."""
+        other = self._active.get(_other_slot(slot))
+        if other is not None and other.holds_lane:
+            if not other.can_be_followed:
+                return False
+            self._lookahead.release(other, now_ns)
+        return True
+
     def _begin_batch(
-        self, lane: int, device: DeviceState, batch: Batch, now_ns: int
+        self, slot: int, device: DeviceState, batch: Batch, now_ns: int
     ) -> ActiveBatch:
-        """Records that *batch* occupies *lane*. Call it with the lock held."""
+        """Records that *batch* occupies *slot*. Call it with the lock held."""
         requests = self._jobs.take(batch.jobs)
         self._update_utilisation(now_ns)
         active = ActiveBatch(batch, requests, device, now_ns)
-        self._active[lane] = active
-
         model = runnable_of(requests[0])
+        instance = self._recovery.instance(model, device)
+        active.can_be_followed = self._may_overlap and can_be_followed(instance, batch.items)
+        active.follows_another = _other_slot(slot) in self._active
+        self._active[slot] = active
+
         if self.on_backlog is not None and self._jobs.has_model(model):
             self.on_backlog(model, batch.ends_ns - now_ns)
         self._prepare_upcoming()
         return active
 
-    def _run_batch(self, lane: int, active: ActiveBatch) -> bool:
+    def _run_batch(self, slot: int, active: ActiveBatch) -> bool:
         """Runs a batch and reports its outcomes. Returns False if it was abandoned as hung."""
         requests = active.requests
         self._host.wait_for(requests)
@@ -576,31 +614,32 @@ class Executor:
         updates_cost = has_device_worked and is_model_settled and not cancellations
 
         if isinstance(result, InferredBatch):
+            active.device_ns = result.device_ns
             if self._jobs and self._overlaps(active):
-                return self._end_before_decoding(lane, active, result, cancellations, updates_cost)
+                return self._end_before_decoding(slot, active, result, cancellations, updates_cost)
             result = result.outcomes()
 
         updates_cost = updates_cost and all(outcome.error is None for outcome in result)
         elapsed_ns = result[0].batch_ns if result else 0
-        if not self._end_batch(lane, active, elapsed_ns, updates_cost=updates_cost):
+        if not self._end_batch(slot, active, elapsed_ns, updates_cost=updates_cost):
             return False
         self._deliver(result + cancellations)
         return True
 
     def _end_before_decoding(
         self,
-        lane: int,
+        slot: int,
         active: ActiveBatch,
         inferred: InferredBatch,
         cancellations: list[Outcome],
         updates_cost: bool,
     ) -> bool:
-        """Frees *lane*, and leaves the decoding to the host stage unless that is too busy.
+        """Frees *slot*, and leaves the decoding to the host stage unless that is too busy.
 
         Returns False if the batch was abandoned as hung.
         """
         elapsed_ns = inferred.inferred_ns - inferred.started_ns
-        if not self._end_batch(lane, active, elapsed_ns, updates_cost=updates_cost):
+        if not self._end_batch(slot, active, elapsed_ns, updates_cost=updates_cost):
             return False
         if self._host.decode(inferred):
             self._deliver(cancellations)
@@ -610,7 +649,7 @@ class Executor:
 
     def _end_batch(
         self,
-        lane: int,
+        slot: int,
         active: ActiveBatch,
         elapsed_ns: int,
         *,
@@ -622,17 +661,18 @@ class Executor:
         Returns False if the batch has ended already. Otherwise the caller delivers its outcomes.
         """
         with self._lock:
-            if self._active.get(lane) is not active:
+            if self._active.get(slot) is not active:
                 return False
             now_ns = time.monotonic_ns()
             self._update_utilisation(now_ns)
-            del self._active[lane]
+            del self._active[slot]
             if not is_hung:
-                self._served_lanes.add(lane)  # it may have been marked as hung just before its end
+                self._served_slots.add(slot)  # it may have been marked as hung just before its end
 
-            self._scheduler.done(active.batch.id, now_ns, took_ns=elapsed_ns, ok=updates_cost)
+            self.device_ns += active.device_ns
+            self._lookahead.end(active, now_ns, elapsed_ns, updates_cost=updates_cost)
             if updates_cost and len(active.device.lanes) > 1:
-                self._models.align(runnable_of(active.requests[0]), lane, active.device)
+                self._models.align(runnable_of(active.requests[0]), slot % MAX_LANES, active.device)
             if self._jobs or is_hung:  # another lane may have left a job to this one
                 self._wake.notify_all()
         return True
@@ -651,20 +691,24 @@ class Executor:
     def _update_utilisation(self, now_ns: int) -> float:
         """Accounts for the time since the last call, and returns the utilisation."""
         device_count = max(1, len(self._recovery.devices))
-        return self._utilisation.advance(now_ns, min(1.0, len(self._active) / device_count))
+        busy_lanes = len(_lanes_of(self._active))
+        return self._utilisation.advance(now_ns, min(1.0, busy_lanes / device_count))
 
     # The host stage.
 
     def _overlaps(self, active: ActiveBatch) -> bool:
         """Returns whether the host stage should work while batches like *active* run."""
-        if not self._may_overlap:
+        if not self._may_overlap or active.can_be_followed:
             return False
         return runnable_of(active.requests[0]).costs_ns[0] >= _MIN_OVERLAP_COST_NS
 
     def _prepare_upcoming(self) -> None:
-        """Preprocesses waiting requests if every device is busy. Call it with the lock held."""
-        if not self._jobs or len(self._active) < len(self._recovery.devices):
+        """Starts work on waiting requests if every device is busy. Call it with the lock held."""
+        if not self._jobs or len(_lanes_of(self._active)) < len(self._recovery.devices):
             return
+        for slot, active in self._active.items():
+            if active.can_be_followed:
+                self._start_slot(_other_slot(slot), active.device)
         if any(map(self._overlaps, self._active.values())):
             self._host.prepare_upcoming()
 
@@ -699,16 +743,16 @@ class Executor:
         *stall_ns* is how late the watchdog woke up. The lanes did not run in that time either, so
         it does not count.
         """
-        for lane, active in self._active.items():
+        for slot, active in self._active.items():
             active.hung_after_ns += stall_ns
             if active.hung_after_ns < now_ns:
                 active.hung_after_ns = _NEVER_NS
-                self._served_lanes.discard(lane)
-                self._start_thread(f"retry-{active.device.name}", self._retry_hung, lane, active)
+                self._served_slots.discard(slot)
+                self._start_thread(f"retry-{active.device.name}", self._retry_hung, slot, active)
 
-    def _retry_hung(self, lane: int, active: ActiveBatch) -> None:
+    def _retry_hung(self, slot: int, active: ActiveBatch) -> None:
         outcomes = self._recovery.retry_hung(active)
-        if self._end_batch(lane, active, 0, is_hung=True):
+        if self._end_batch(slot, active, 0, is_hung=True):
             self._deliver(outcomes)
         with self._lock:
             if active.device.lost is None:
@@ -754,15 +798,26 @@ class Executor:
         if self._is_stopping:
             return
         for lane in device.lanes:
-            if lane not in self._served_lanes and lane not in self._active:
-                self._served_lanes.add(lane)
-                self._start_thread(f"infer-{device.name}-{lane}", self._serve_lane, lane, device)
+            self._start_slot(lane, device)
 
-        if len(self._recovery.devices) > 1 and _WATCHDOG_LANE not in self._served_lanes:
-            self._served_lanes.add(_WATCHDOG_LANE)
+        if len(self._recovery.devices) > 1 and _WATCHDOG_LANE not in self._served_slots:
+            self._served_slots.add(_WATCHDOG_LANE)
             self._start_thread(f"watch-{self.device}", self._run_watchdog)
+
+    def _start_slot(self, slot: int, device: DeviceState) -> None:
+        if slot not in self._served_slots and slot not in self._active and not self._is_stopping:
+            self._served_slots.add(slot)
+            self._start_thread(f"infer-{device.name}-{slot}", self._serve_lane, slot, device)
 
     def _start_thread(self, name: str, target: Callable[..., None], *args: Any) -> None:
         thread = threading.Thread(target=target, args=args, name=name, daemon=True)
         self._threads.append(thread)
         thread.start()
+
+
+def _other_slot(slot: int) -> int:
+    return (slot + MAX_LANES) % (2 * MAX_LANES)
+
+
+def _lanes_of(slots: Iterable[int]) -> set[int]:
+    return {slot % MAX_LANES for slot in slots}

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
@@ -40,6 +40,10 @@ _Text = Annotated[str, msgspec.Meta(max_length=256)]
 
 # The maximum number of images in one request (a frame group).
 MAX_GROUP = 8
+# One call to an accelerator's worker serves as many frames as take this long, and a second one may
+# follow it at once. An urgent request may have to wait for both. Beside a longer inference, the
+# worker's own steps leave the device idle for only a small share of the time.
+MAX_WORKER_BATCH_NS = 30_000_000
 
 
 class Execution(msgspec.Struct, frozen=True, array_like=True):
@@ -93,7 +97,7 @@ class ModelRef(Protocol):
 class Runnable(ModelRef, Protocol):
     """Describes a model or operator that this node can run.
 
-    It is thread-safe, except that :meth:`infer` is called from one thread at a time.
+    It is thread-safe, except that an operator's :meth:`infer` is called from one thread at a time.
 
     Attributes:
         runs_on: The device whose executor runs it.
@@ -126,8 +130,11 @@ class Runnable(ModelRef, Protocol):
         """Returns copies of the needed parts of *images*, which :meth:`encode` also accepts."""
         ...
 
-    def encode(self, images: Sequence[Any], *, exact: bool = False) -> tuple[Any, Sequence[Any]]:
-        """Returns the inputs for :meth:`infer`, and the geometries for :meth:`decode`."""
+    def encode(
+        self, images: Sequence[Any], *, exact: bool = False, options: Collection[Any] = ()
+    ) -> tuple[Any, Sequence[Any]]:
+        """Returns the inputs for :meth:`infer`, and the geometries for :meth:`decode`, which will
+        be called with each of *options*."""
         ...
 
     def infer(self, inputs: Any, ready_ns: int = 0) -> Any: ...

@@ -142,7 +142,11 @@ class StandInModel(LoadedModel):
         )
 
     def encode(
-        self, images: Sequence[ImageRegion | ResizedImage], *, exact: bool = False
+        self,
+        images: Sequence[ImageRegion | ResizedImage],
+        *,
+        exact: bool = False,
+        options: object = (),
     ) -> tuple[Any, Sequence[Any]]:
         inputs, geometries = self.real_model.encode(images, exact=exact)
         return _Batch(inputs, len(images)), geometries

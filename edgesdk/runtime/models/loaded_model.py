@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
@@ -12,11 +12,19 @@ from edgesdk.errors import InferFailed
 from edgesdk.inference import IOSpec, Session
 from edgesdk.inference.backend import PROCESSOR
 from edgesdk.inference.session import RenewableSession
+from edgesdk.inference.worker import Wrapper
 from edgesdk.models.card import ModelCard
 from edgesdk.models.card_schema import Variant
 from edgesdk.models.codec import Codec
 from edgesdk.models.postprocess.outputs import NOT_FINITE
-from edgesdk.models.preprocess import ResizedImage
+from edgesdk.models.preprocess import InputImage, ResizedImage
+from edgesdk.models.worker_codec import (
+    DecodedBatch,
+    ImageBatch,
+    Options,
+    run_in_worker,
+    split_images,
+)
 from edgesdk.runtime.execution.request import Execution, ImageRegion, SerialBatch
 
 if TYPE_CHECKING:
@@ -100,7 +108,8 @@ class LoadedModel(KnownModel):
     On a CPU, *load_resized* loads another instance with an input of the given height, and
     *smaller_inputs* holds those that are in use. *on_not_finite* is called for each such output.
     A *site_check* takes samples of its inputs, to compare its device with the CPU. If it
-    *is_remote*, that device is on another machine.
+    *is_remote*, that device is on another machine. *worker_codec* is its codec in the device's
+    worker process, if it has one there.
     """
 
     session: Session
@@ -121,6 +130,7 @@ class LoadedModel(KnownModel):
     on_not_finite: Callable[[], None] | None = None
     site_check: SiteCheck | None = None
     is_remote: bool = False
+    worker_codec: Wrapper | None = None
     settled = True  # it is warmed up during loading
 
     @property
@@ -180,26 +190,35 @@ class LoadedModel(KnownModel):
         )
 
     def encode(
-        self, images: Sequence[ImageRegion | ResizedImage], *, exact: bool = False
+        self,
+        images: Sequence[ImageRegion | ResizedImage],
+        *,
+        exact: bool = False,
+        options: Collection[Options] = (),
     ) -> tuple[Any, Sequence[Any]]:
         """Returns the inputs of the smallest batch that holds all images, and their geometries.
 
         With *exact*, an image's values must not depend on the rest of the batch, so the images may
-        be split into several batches.
+        be split into several batches. With all the *options* that :meth:`decode` will get, a
+        worker can do most of both steps.
         """
         sizes = self.equal_batches if exact else self.batches
-        max_batch = sizes[-1]
-        count = len(images)
-        if count > max_batch:
-            parts = [images[first : first + max_batch] for first in range(0, count, max_batch)]
-            batches = [self.encode(part, exact=exact) for part in parts]
-            inputs, geometries = zip(*batches, strict=True)
-            return SerialBatch(inputs), geometries
         if self.site_check is not None:
             self.site_check.offer(images[0])
-        size = next(size for size in sizes if size >= count)
+        # A client's tensor may already be what the model takes.
+        if options and self.worker_codec is not None and not isinstance(images[0], InputImage):
+            resized = self.codec.shrink(images)
+            return ImageBatch(resized, sizes, tuple(options)), [image.geometry for image in resized]
+
         # A file exported with a fixed batch size needs exactly that many images.
-        return self.codec.encode(images, size * self.codec.batch)
+        batches = [
+            self.codec.encode(part, size * self.codec.batch)
+            for part, size in split_images(images, sizes)
+        ]
+        if len(batches) == 1:
+            return batches[0]
+        inputs, geometries = zip(*batches, strict=True)
+        return SerialBatch(inputs), geometries
 
     def infer(self, inputs: Any, ready_ns: int = 0) -> Any:
         """Runs one batch.
@@ -208,11 +227,11 @@ class LoadedModel(KnownModel):
         """
         if isinstance(inputs, SerialBatch):
             return SerialBatch([self.infer(parts) for parts in inputs.parts])
+        if isinstance(inputs, ImageBatch) and self.worker_codec is not None:
+            return run_in_worker(self.session, self.worker_codec, inputs)
         return self.session.infer(inputs)
 
-    def decode(
-        self, outputs: Any, geometries: Sequence[Any], options: tuple[tuple[str, Any], ...]
-    ) -> Sequence[Any]:
+    def decode(self, outputs: Any, geometries: Sequence[Any], options: Options) -> Sequence[Any]:
         """Returns one value per image."""
         if isinstance(outputs, SerialBatch):
             values: list[Any] = []
@@ -220,6 +239,10 @@ class LoadedModel(KnownModel):
                 values += self.decode(part, part_geometries, options)
             return values
         try:
+            if isinstance(outputs, DecodedBatch):
+                decoded_values = outputs.values_for(options)
+                self.codec.warn_of_unlabelled_classes(decoded_values)
+                return decoded_values
             return self.codec.decode(outputs, geometries, **dict(options))
         except InferFailed as error:
             if error.detail == NOT_FINITE and self.on_not_finite is not None:

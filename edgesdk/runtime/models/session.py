@@ -35,7 +35,8 @@ from edgesdk.models.comparison.overflows import OverflowCounter
 from edgesdk.models.comparison.runtimes import RuntimeComparison
 from edgesdk.models.memory import has_spare_memory
 from edgesdk.models.validation.batch_check import validate_batches
-from edgesdk.runtime.execution.request import MAX_GROUP
+from edgesdk.models.worker_codec import install_codec
+from edgesdk.runtime.execution.request import MAX_GROUP, MAX_WORKER_BATCH_NS
 from edgesdk.runtime.models.builds.attempt import (
     LoadAttempt,
     RunOption,
@@ -591,6 +592,11 @@ class ModelLoader:
                 resized_request = _LoadRequest((1,), cancel=cancel, single_ns=cost_ns)
                 return self._open(resized, resized_option, resized_request)
 
+            worker_codec = install_codec(session, card, option.variant, spec)
+            serial_ns = self.serial_ns if parallel > 1 else 0
+            if worker_codec is not None:  # one call to the worker then serves several frames
+                serial_ns = MAX_WORKER_BATCH_NS
+
             return LoadedModel(
                 card,
                 variant,
@@ -599,7 +605,7 @@ class ModelLoader:
                 session,
                 spec,
                 sizes,
-                cost_by_items(costs, sizes, self.serial_ns if parallel > 1 else 0, MAX_GROUP),
+                cost_by_items(costs, sizes, serial_ns, MAX_GROUP),
                 device.full_name,
                 equal_sizes(session, spec, [size for size in sizes if is_exact_by_size[size]]),
                 parallel,
@@ -612,6 +618,7 @@ class ModelLoader:
                 on_not_finite=on_not_finite,
                 site_check=self.comparison.site_check(candidate, admission, codec),
                 is_remote=device.is_remote,
+                worker_codec=worker_codec,
             )
         except BaseException:
             session.unload()
