@@ -21,6 +21,8 @@ END = "/* cffi: end */"
 RELEASES_GIL_IF = {
     r"edge_sched_\w+": "0",
     r"edge_(version|strerror|bell_ring|results_lost)": "0",
+    r"edge_(results|measurements)_publish": "0",
+    r"edge_grey_shrink": "(double)x1.width * x1.height * x2 * x2 > 100000",
     r"edge_ring_(commit|abort|epoch|take|skip|retain|release|get_info)": "0",
     r"edge_ring_(wanted|pause|skip_paused|set_chroma_offset|chroma_offset)": "0",
     r"edge_ring_(set_detections|detections)": "0",

@@ -73,6 +73,8 @@ class ResultWriter:
         self._record_count = records
         self._mode = mode
         self._measurements_writer: Any = None
+        # The last record of each application, with the repr of its values. Most frames repeat them.
+        self._last_measurements: dict[str, tuple[str, Any]] = {}
 
     def publish(
         self,
@@ -112,11 +114,11 @@ class ResultWriter:
 
         try:
             if measurements:
-                self._publish_measurements(measurements)
+                self._publish_measurements(application, measurements)
         finally:
             check(lib.edge_results_publish(self._writer, record), f"results of {self.name!r}")
 
-    def _publish_measurements(self, measurements: Mapping[str, Any]) -> None:
+    def _publish_measurements(self, application: str, measurements: Mapping[str, Any]) -> None:
         subject = f"measurements of {self.name!r}"
         if self._measurements_writer is None:
             out = ffi.new("edge_results_writer **")
@@ -125,12 +127,17 @@ class ResultWriter:
             check(code, subject, f"{self.name}.measure")
             self._measurements_writer = out[0]
 
-        record = ffi.new("edge_measurements *")
+        text = repr(measurements)  # unlike ==, it tells 1 from 1.0 and True
+        last_text, record = self._last_measurements.get(application, ("", None))
+        if text != last_text:
+            record = ffi.new("edge_measurements *")
+            record.count, items = measurement_items(measurements)
+            record.items_count = len(items)
+            record.items[0 : len(items)] = items
+            self._last_measurements[application] = text, record
+
         for field in _FRAME_FIELDS:
             setattr(record, field, getattr(self._record, field))
-        record.count, items = measurement_items(measurements)
-        record.items_count = len(items)
-        record.items[0 : len(items)] = items
         check(lib.edge_measurements_publish(self._measurements_writer, record), subject)
 
     def close(self, unlink: bool = True) -> None:

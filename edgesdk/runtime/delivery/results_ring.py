@@ -10,7 +10,7 @@ from typing import Any
 from edgesdk.core.results import ResultWriter
 from edgesdk.core.ring import RingFull
 from edgesdk.errors import RingError
-from edgesdk.runtime.delivery.results import FrameResult, json_value
+from edgesdk.runtime.delivery.results import FrameResult
 from edgesdk.support.time_units import SECOND
 from edgesdk.values import Detections, Measurement
 
@@ -84,8 +84,9 @@ class ResultsRing:
 
 def measurements_of(result: FrameResult) -> dict[str, Any]:
     """Returns the outputs that firmware receives by name, as JSON values."""
+    outputs = result.record.outputs or {}
     return {
-        name: json_value(value)
+        name: outputs[name]
         for name, value in (result.values or {}).items()
         if isinstance(value, (Measurement, int, float, str))
     }
