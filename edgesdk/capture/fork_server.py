@@ -175,7 +175,9 @@ class ForkedProcess:
             remaining_s = None if deadline_s is None else deadline_s - time.monotonic()
             if remaining_s is not None and remaining_s <= 0:
                 raise subprocess.TimeoutExpired("capture worker", timeout or 0.0)
-            select.select([self._status_pipe], [], [], remaining_s)
+            poller = select.poll()  # select() fails from descriptor 1024 on
+            poller.register(self._status_pipe, select.POLLIN)
+            poller.poll(None if remaining_s is None else remaining_s * 1000)
         return exit_code
 
     def kill(self) -> None:

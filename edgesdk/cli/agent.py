@@ -139,9 +139,11 @@ def run_agent(
     from edgesdk.cli.interrupts import in_background
     from edgesdk.config import state_directory
     from edgesdk.config.reload_signal import accepting_reloads
+    from edgesdk.support.child import allow_more_open_files
 
     _set_up_logging(verbose=verbose, for_owners=for_owners)
     sys.setswitchinterval(_THREAD_SWITCH_INTERVAL_S)
+    allow_more_open_files()  # a shell's 1,024 are too few for some hundred cameras
 
     manager = ServiceManager()
     started_nodes: list[RunningNode] = []

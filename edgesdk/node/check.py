@@ -28,6 +28,7 @@ from edgesdk.node.diagnostics.memory import check_memory, needed_bytes
 from edgesdk.node.history import with_cameras
 from edgesdk.node.integration_services import check_notifications
 from edgesdk.node.member import entry_store_of, node_credentials
+from edgesdk.runtime.execution.limits import check_size
 from edgesdk.runtime.isolation.applications import ApplicationWorkers
 from edgesdk.runtime.models.model_lists import local_card
 from edgesdk.runtime.models.session import ModelLoader
@@ -98,6 +99,8 @@ def _check_node(config: Config) -> ConfigReport:
             errors.lines.append(f"node.devices: {accelerator.problem}")
     _check_cameras(config, errors)
     applications = _check_applications(config, registry, errors)
+    with errors.under("apps"):
+        check_size(_plans(applications))
     cards = {card.name: card for app in applications.values() for card in app.cards}
 
     if config.serve is not None and config.serve.http is not None:

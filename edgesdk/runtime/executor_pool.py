@@ -29,6 +29,7 @@ from edgesdk.runtime.execution.spare_time import WAITING_FRAMES, SpareTime
 from edgesdk.runtime.models.loaded_model import KnownModel, LoadedModel, RemoteModel
 from edgesdk.runtime.models.smaller_inputs import HEIGHT_SHARES
 from edgesdk.runtime.node_spec import NodeSpec
+from edgesdk.runtime.pipeline.feed.load_control import DeviceLoad
 from edgesdk.runtime.pipeline.regions import SweepBudget
 from edgesdk.runtime.pipeline.services import LOSSLESS_OPEN, NO_DEADLINE_NS, Port
 from edgesdk.runtime.pipeline.stages import Stage, StageGraph
@@ -87,6 +88,14 @@ class ExecutorPool:
     def utilisation(self) -> float:
         """Returns the utilisation over the last few seconds, from 0 to 1."""
         return max((executor.utilisation() for executor in self.executors.values()), default=0.0)
+
+    def device_load(self) -> DeviceLoad:
+        """Returns the present load of the devices. Never waits."""
+        if not self.executors:
+            return DeviceLoad()
+        executor = self.executor
+        busy_ns = executor.device_ns // max(1, len(executor.devices()))
+        return DeviceLoad(executor.waiting(), executor.executed, busy_ns)
 
     def required_utilisation(self) -> float:
         """Returns the utilisation without optional work, which gives way to other work."""

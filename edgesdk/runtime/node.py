@@ -62,6 +62,7 @@ from edgesdk.runtime.pipeline.camera import CameraFeed
 from edgesdk.runtime.pipeline.camera_pipeline import MAX_PARALLEL, FrameHistory
 from edgesdk.runtime.pipeline.decode_limits import DecodeControl
 from edgesdk.runtime.pipeline.dispatcher import FrameDispatcher
+from edgesdk.runtime.pipeline.feed.load_control import LoadControl
 from edgesdk.runtime.pipeline.ladders import LadderControl
 from edgesdk.runtime.pipeline.operator_state import States
 from edgesdk.runtime.pipeline.preview import Previews
@@ -178,8 +179,12 @@ class Node:
         self.privacy.apply(self.spec.cameras)
         self.result_store = ResultStore(config, self.host.sinks(config))
         self.supervisor = CaptureSupervisor()
+        self._load = LoadControl(
+            lambda: self.inference.executor_pool.device_load(),
+            has_peers=lambda: self.inference.member is not None,
+        )
         self.dispatcher = FrameDispatcher(
-            lambda: self.pipeline_manager.polled, self._sweep, [self.host.swept]
+            lambda: self.pipeline_manager.polled, self._sweep, [self.host.swept], self._load
         )
         self._has_fixed_threads = config.node.threads is not None
         loader = open_sessions(self.registry, config.node, parallel=self._parallel())
@@ -719,6 +724,7 @@ class Node:
         self.fallbacks["lists"] = self._list_status.warnings()
         self._decode_control.poll(now_ns)
         self._thread_control.poll(now_ns)
+        self.analysis_rates.blames_devices = self._load.are_devices_busy
         self.analysis_rates.poll(self.feeds.values(), now_ns)
         backlogs = (feed.pipeline.backlog for feed in self.feeds.values())
         self._health.poll(lambda: self.spec.applications, backlogs, now_ns)

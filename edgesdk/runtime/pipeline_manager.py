@@ -21,6 +21,7 @@ from edgesdk.runtime.accounting.ledger import Ledger
 from edgesdk.runtime.accounting.totals import Total, TotalsStore
 from edgesdk.runtime.delivery.result_store import ResultStore
 from edgesdk.runtime.delivery.results import ResultStream
+from edgesdk.runtime.execution.limits import check_size
 from edgesdk.runtime.isolation.proxies import WorkerStep
 from edgesdk.runtime.models.loaded_model import KnownModel
 from edgesdk.runtime.node_spec import NodeSpec, state_directory, terms_on
@@ -158,6 +159,7 @@ class PipelineManager:
         *closing*. Raises AdmissionRefused or UsageError; :meth:`close_unused` then closes the
         operators that it has constructed.
         """
+        check_size([plan])
         self._ledger.add(plan.outputs)
         feeds = self.feeds
         recorded = self._folders(spec)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import ctypes
 import importlib
 import os
+import resource
 import runpy
 import socket
 import struct
@@ -97,6 +98,13 @@ def python_command(code: str, *arguments: str, unbuffered: bool = False) -> list
     """
     program = f"import sys; sys.path = [p for p in sys.path if p]; {code}"
     return [*interpreter_command(unbuffered=unbuffered), "-c", program, *arguments]
+
+
+def allow_more_open_files() -> None:
+    """Raises this process's limit on open files as far as it may."""
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(OSError, ValueError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
 
 def set_oom_score(score: int) -> None:

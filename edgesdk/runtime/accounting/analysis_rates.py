@@ -49,8 +49,9 @@ _EXPLANATIONS: dict[SlowCause, tuple[str, str]] = {
         "use the cameras' sub-streams or hardware decoding, or move cameras to another node",
     ),
     "overrun": (
-        "the node cannot read the frames as fast as they arrive",
-        "lower the application's fps, or move cameras to another node",
+        "the node's own process cannot keep up with the frames",
+        "lower the application's fps, or move cameras to another node; a machine with idle cores "
+        "can run several nodes",
     ),
     "inference": (
         "results miss their deadline",
@@ -118,12 +119,14 @@ class AnalysisRates:
     """Judges every application on every streaming camera. Only the dispatcher calls :meth:`poll`.
 
     ``problems``, by application and camera, is replaced and never mutated. While another thread has
-    set ``blames_network``, they advise no more hardware.
+    set ``blames_network``, they advise no more hardware. While ``blames_devices`` is set, unread
+    frames count against the inference, for which they would have waited.
     """
 
     def __init__(self) -> None:
         self.problems: Mapping[tuple[str, str], SlowAnalysis] = {}
         self.blames_network = False
+        self.blames_devices = False
         self._windows: dict[tuple[str, str], _Window] = {}
         self._next_log_ns: dict[tuple[str, str], int] = {}
         self._next_poll_ns = 0
@@ -146,6 +149,11 @@ class AnalysisRates:
             problem = window.problem
             if problem is None:
                 continue
+            if self.blames_devices and problem.cause == "overrun":
+                explanation, remedy = _EXPLANATIONS["inference"]
+                problem = replace(
+                    problem, cause="inference", explanation=explanation, remedy=remedy
+                )
             if self.blames_network and problem.cause == "inference":
                 problem = replace(problem, remedy=_NETWORK_REMEDY)
             problems[stream] = problem

@@ -25,7 +25,12 @@ from edgesdk.runtime.isolation.protocol import (
     WorkerSettings,
     WorkerStarted,
 )
-from edgesdk.support.child import MAX_OOM_SCORE, set_oom_score, signal_on_parent_exit
+from edgesdk.support.child import (
+    MAX_OOM_SCORE,
+    allow_more_open_files,
+    set_oom_score,
+    signal_on_parent_exit,
+)
 from edgesdk.support.durations import format_size
 
 MAX_PROCESSES = 256
@@ -44,9 +49,7 @@ def fork_worker(control: socket.socket) -> None:
     signal_on_parent_exit(signal.SIGKILL)
     os.setpgid(0, 0)  # so that signalling its own process group does not reach the keeper
     set_oom_score(MAX_OOM_SCORE)
-    with contextlib.suppress(OSError, ValueError):  # each retained frame buffer holds a descriptor
-        hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    allow_more_open_files()  # each retained frame buffer holds a descriptor
 
 
 def _keep(worker: int, control: socket.socket, settings: WorkerSettings) -> NoReturn:

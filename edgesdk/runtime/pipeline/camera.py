@@ -6,7 +6,8 @@ each frame carries the camera's own sequence number. A frame that never reaches 
 
 - *skipped* if the worker left it out because no sampler picks it,
 - *shed* if the worker needed it, but had no CPU time to decode it, or
-- *lost* if the ring had no room for it, or overwrote it before it was read.
+- *lost* if the ring had no room for it, or overwrote it before it was read, or if it came before
+  the camera's turn on an overloaded node.
 
 A :class:`FrameProducer` holds what depends on the kind of writer.
 
@@ -20,7 +21,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
@@ -42,6 +43,7 @@ from edgesdk.runtime.pipeline.feed.camera_detections import CameraDetections
 from edgesdk.runtime.pipeline.feed.client import ClientProducer
 from edgesdk.runtime.pipeline.feed.firmware import FirmwareProducer
 from edgesdk.runtime.pipeline.feed.incarnations import IncarnationNumbers
+from edgesdk.runtime.pipeline.feed.overload import FramesToRead
 from edgesdk.runtime.pipeline.feed.producer import FrameProducer
 from edgesdk.runtime.pipeline.feed.recording import FeedRecording, VerdictCounts
 from edgesdk.runtime.pipeline.frame_views import HeldFrames, view_of
@@ -143,6 +145,8 @@ class CameraFeed:
         polled_ns: When the dispatcher last polled it.
         main_stream_images: Those of the encoded video beside a firmware's ring.
         interval_ns: How soon the dispatcher polls it again, unless it signals.
+        sampled_frames: The number of frames so far that have passed a sampler.
+        unread_frames: The number of frames so far that were in the ring, but were never read.
     """
 
     def __init__(
@@ -177,6 +181,8 @@ class CameraFeed:
         self.status = CameraStatus()
         self.polled_ns = 0
         self.interval_ns = 0
+        self.sampled_frames = 0
+        self.unread_frames = 0
         self.main_stream_images = MainStreamImages(supervisor, name, source.max_pixels)
 
         self._source = source
@@ -276,6 +282,13 @@ class CameraFeed:
         return self._source.live and not self.done
 
     @property
+    def may_wait(self) -> bool:
+        """Returns whether an overloaded node may leave its frames unread. A client awaits a result
+        for each one."""
+        is_open_ended = self._frame_limit is None and self._source.kind is not Kind.CLIENT
+        return is_open_ended and not self._source.lossless
+
+    @property
     def is_idle(self) -> bool:
         """Returns whether the scene is so still that the worker may leave out frames."""
         return self._is_idle
@@ -291,16 +304,19 @@ class CameraFeed:
         position = self._ring_position
         return 0 if position is None else position.sequence
 
-    def has_reader_in(self, readers: Sequence[object]) -> bool:
-        """Returns whether one of its ring readers is among *readers*."""
-        return self.reader in readers or self._details.reader in readers
+    @property
+    def detail_reader(self) -> RingReader | None:
+        """Returns the reader of the ring with its main stream's pixels, if that is open."""
+        return self._details.reader
 
     def epoch_of(self, incarnation: int) -> int:
         """Returns the ring epoch that corresponds to *incarnation* in results."""
         return self._incarnation_numbers.epoch_of(incarnation)
 
-    def poll(self, now_ns: int, bell: Bell, wake: Callable[[], object]) -> None:
-        """Reads available frames and handles expired deadlines.
+    def poll(
+        self, now_ns: int, bell: Bell, wake: Callable[[], object], frames: FramesToRead = "all"
+    ) -> None:
+        """Reads the available *frames* and handles expired deadlines.
 
         The ring signals new frames with *bell*. A change of the camera's state calls *wake*.
         """
@@ -322,10 +338,10 @@ class CameraFeed:
                 return  # newer frames wait in the ring
             self._switch_to(self._successor)
 
-        if self.done or now_ns < self._retry_at_ns:
+        if self.done or now_ns < self._retry_at_ns or frames == "none":
             return
         if self.reader is not None or self._open_ring(now_ns, bell):
-            self._read_frames(now_ns)
+            self._read_frames(now_ns, only_newest=frames == "newest")
 
     def replace(self, pipeline: CameraPipeline, until_ns: int) -> None:
         """Switches to *pipeline* once no frames are in flight. It inherits the operators' states.
@@ -556,7 +572,7 @@ class CameraFeed:
 
     # Frames.
 
-    def _read_frames(self, now_ns: int) -> None:
+    def _read_frames(self, now_ns: int, *, only_newest: bool) -> None:
         """Passes as many frames from the ring to the pipeline as that has room for."""
         reader = self.reader
         assert reader is not None
@@ -571,7 +587,7 @@ class CameraFeed:
         frames: list[Frame] = []
         if room > 0:
             try:
-                frames = reader.take(room)
+                frames = reader.take(room, latest=only_newest)
             except RingStale:
                 self._reopen_ring(now_ns)
                 return
@@ -679,11 +695,10 @@ class CameraFeed:
                 received = self._producer.detections_of(frame, view.size)
                 detections = self._camera_detections.receive(received, graph, now_ns)
                 view = with_camera_detections(view, detections)
-            if recording is None:
-                self.pipeline.frame(info, view, now_ns, lease, delay_ns)
-            else:
-                verdicts_before = VerdictCounts.of(self.pipeline)
-                self.pipeline.frame(info, view, now_ns, lease, delay_ns)
+            verdicts_before = None if recording is None else VerdictCounts.of(self.pipeline)
+            if self.pipeline.frame(info, view, now_ns, lease, delay_ns):
+                self.sampled_frames += 1
+            if recording is not None and verdicts_before is not None:
                 recording.record(self.pipeline, info, view, frame.properties, verdicts_before)
         finally:
             lease.release()
@@ -744,6 +759,7 @@ class CameraFeed:
             self._incarnation_numbers.follow_new_ring(position.epoch, tag.epoch)
             lost_frames = frame.sequence - 1
             self._counted_sequence = 0
+        self.unread_frames += lost_frames
         if lost_frames and self._producer.pauses_between_samples and self._processed_ns:
             # A pause ends while the node is held up, so the ring then carries every frame.
             self.frames += lost_frames

@@ -98,6 +98,7 @@ class CameraPipeline:
         self.backlog = OperatorBacklog(graph, queue)
         self._longest_deadline_ns = max(graph.deadlines_ns.values())
         self._may_pause = may_pause
+        self._queue = queue
         self._stage_clocks = clocks
         self._services = services
         self._clock = clock
@@ -161,8 +162,9 @@ class CameraPipeline:
         now_ns: int,
         lease: FrameLease | None = None,
         delay_ns: int = 0,
-    ) -> None:
-        """Runs the selectors on a frame from the ring, and starts the stages that it needs.
+    ) -> bool:
+        """Runs the selectors on a frame from the ring, and starts the stages that it needs. Returns
+        whether it has passed a sampler.
 
         The *lease* of *view* is retained for as long as the frame is in flight. *delay_ns* is
         the time for which its source has buffered it on purpose; deadlines count from its end.
@@ -195,6 +197,7 @@ class CameraPipeline:
             self._settle_dropped_calls()
         elif self.keep_pixels:
             self._services.observed(self.graph.camera, info, view, ())
+        return any(requested.verdict != "skipped_sample" for requested in active.requested)
 
     def abandon(self) -> None:
         """Drops all frames in flight (``shutdown``)."""
@@ -211,6 +214,17 @@ class CameraPipeline:
     def open_tasks(self) -> int:
         """Returns the number of frames in flight."""
         return len(self._tasks)
+
+    @property
+    def has_full_queue(self) -> bool:
+        """Returns whether another frame might replace one that still waits for its first model."""
+        if self.graph.optional_inferences:  # those wait for spare time, and then for another model
+            return False
+        waiting_frames = 0
+        for task in self._tasks.values():
+            if task.inferences and not any(map(task.is_settled, task.inferences)):
+                waiting_frames += 1
+        return waiting_frames >= self._queue
 
     @property
     def oldest(self) -> FrameInfo | None:
@@ -250,7 +264,7 @@ class CameraPipeline:
             stream.channel.skip_unseen(frames - needed_frames)
 
     def count_lost(self, frames: int) -> None:
-        """Counts *frames* that were overwritten in the ring before this node read them."""
+        """Counts *frames* of the ring that this node has not read."""
         for stream in self.result_streams.values():
             stream.channel.lose(frames, "overrun")
 

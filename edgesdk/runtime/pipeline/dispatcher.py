@@ -4,6 +4,9 @@ It waits on one *bell*, a wake-up signal in shared memory that all frame rings a
 ring, and it receives the executors' outcomes. Selectors, the ledger, reordering and built-in
 stateful operators run on this thread, so they need no locks. An exception in one camera's pipeline
 does not affect other cameras.
+
+A *pass* serves all cameras that have had an event since the one before. On a busy node, passes keep
+a least distance, and only posted calls run between them.
 """
 
 from __future__ import annotations
@@ -12,10 +15,12 @@ import logging
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 
 from edgesdk.core.ring import Bell
 from edgesdk.runtime.pipeline.camera import BUSY_POLL_NS, HEARTBEAT_NS, CameraFeed
+from edgesdk.runtime.pipeline.feed.load_control import LoadControl
+from edgesdk.runtime.pipeline.feed.overload import MIN_CAMERAS, FramesToRead
 from edgesdk.runtime.shm_cleanup import shm_name
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
@@ -47,6 +52,7 @@ class FrameDispatcher:
         feeds: Callable[[], Sequence[CameraFeed]],
         sweep: Callable[[int], object],
         listeners: Sequence[Callable[[], object]] = (),
+        load: LoadControl | None = None,
     ) -> None:
         self.failure: BaseException | None = None
         self.swept_ns = 0
@@ -54,6 +60,9 @@ class FrameDispatcher:
         self._bell: Bell | None = None
         self._feeds = feeds
         self._sweep = sweep
+        self._load = load or LoadControl()
+        self._is_between_passes = False  # it then waits for _posted instead of the bell
+        self._are_all_live = False
         self._inbox: deque[Callable[[], object]] = deque()
         self._next_sweep_ns = 0
         self._is_bell_deleted = False
@@ -61,6 +70,7 @@ class FrameDispatcher:
         self._is_stopping = False
         # The bell is shared memory: this lock keeps it mapped while another thread rings it.
         self._lock = threading.Lock()
+        self._posted = threading.Condition(self._lock)
         self._thread = threading.Thread(target=self._run, name="dispatcher", daemon=True)
 
     def start(self) -> None:
@@ -76,7 +86,9 @@ class FrameDispatcher:
         """Queues *calls* to run in order on the dispatcher. Any thread."""
         with self._lock:
             self._inbox.extend(calls)
-            if self._bell is not None:
+            if self._is_between_passes:
+                self._posted.notify()
+            elif self._bell is not None:
                 self._bell.ring()
 
     def call(self, function: Callable[[], object], timeout: float) -> bool:
@@ -115,55 +127,88 @@ class FrameDispatcher:
                 bell.close()
 
     def _loop(self, bell: Bell) -> None:
-        signalled_readers: Sequence[object] = ()
+        signalled_readers: Container[object] = ()
         while not self._is_stopping:
+            start_ns = time.monotonic_ns()
             self._run_posted_calls()
             now_ns = time.monotonic_ns()
-            next_poll_ns = self._poll_feeds(signalled_readers, bell, now_ns)
+            feeds = self._feeds()
+            next_poll_ns = self._poll_feeds(feeds, signalled_readers, bell, now_ns)
+            self._load.adjust(feeds, now_ns)
             self._sweep_if_due(now_ns)
             self._check_bell(bell, now_ns)
 
-            signalled_readers = ()
-            if not self._inbox:
-                remaining_ns = min(next_poll_ns, self._next_sweep_ns) - time.monotonic_ns()
-                if remaining_ns > 0 and bell.wait(remaining_ns / SECOND):
-                    signalled_readers = bell.rung()
+            if self._load.pacing.pass_ns:
+                self._run_posted_calls_until(start_ns + self._load.pacing.pass_ns)
+                next_poll_ns = 0  # the bell has not been rung for what has happened meanwhile
+            remaining_ns = min(next_poll_ns, self._next_sweep_ns) - time.monotonic_ns()
+            bell.wait(0 if self._inbox else max(0, remaining_ns) / SECOND)
+            signalled_readers = set(bell.rung())
 
             # Sweep soon after an event. No effect if the wait ran until the sweep was due.
-            latest_sweep_ns = time.monotonic_ns() + self._max_sweep_delay_ns()
-            self._next_sweep_ns = min(self._next_sweep_ns, latest_sweep_ns)
+            delay_ns = _MAX_LIVE_SWEEP_DELAY_NS if self._are_all_live else _MAX_SWEEP_DELAY_NS
+            self._next_sweep_ns = min(self._next_sweep_ns, time.monotonic_ns() + delay_ns)
         self._run_posted_calls()
 
-    def _max_sweep_delay_ns(self) -> int:
-        are_live = all(feed.is_live for feed in self._feeds())
-        return _MAX_LIVE_SWEEP_DELAY_NS if are_live else _MAX_SWEEP_DELAY_NS
+    def _run_posted_calls_until(self, next_pass_ns: int) -> None:
+        while (remaining_ns := next_pass_ns - time.monotonic_ns()) > 0:
+            with self._lock:
+                self._is_between_passes = True
+                if not self._inbox:
+                    self._posted.wait(remaining_ns / SECOND)
+                self._is_between_passes = False
+            self._run_posted_calls()
 
-    def _poll_feeds(self, signalled_readers: Sequence[object], bell: Bell, now_ns: int) -> int:
+    def _poll_feeds(
+        self, feeds: Sequence[CameraFeed], signalled: Container[object], bell: Bell, now_ns: int
+    ) -> int:
         """Polls the cameras that have had an event or are due. Returns when to do so again."""
-        next_poll_ns = now_ns + HEARTBEAT_NS
-        for feed in self._feeds():
+        has_turns = len(feeds) >= MIN_CAMERAS
+        waiting_feeds = self._load.turns.waiting
+        due_feeds = []
+        for feed in feeds:
             # From half the interval on, so that cameras share their wake-ups.
             is_due = 2 * (now_ns - feed.polled_ns) >= feed.interval_ns
-            if is_due or feed.has_reader_in(signalled_readers) or feed.touched:
-                self._poll_feed(feed, bell, now_ns)
-                if feed.touched:
-                    next_poll_ns = now_ns
-            elif feed.interval_ns == BUSY_POLL_NS:  # its frames may have completed since
-                feed.interval_ns = self._poll_interval_ns(feed)
-            next_poll_ns = min(next_poll_ns, feed.polled_ns + feed.interval_ns)
-        return next_poll_ns
+            if is_due or feed.touched or feed.detail_reader in signalled:
+                due_feeds.append(feed)
+            elif feed.reader not in signalled:
+                if feed.interval_ns == BUSY_POLL_NS:  # its frames may have completed since
+                    feed.interval_ns = self._poll_interval_ns(feed)
+                continue
 
-    def _poll_feed(self, feed: CameraFeed, bell: Bell, now_ns: int) -> None:
+            if has_turns and feed.may_wait:
+                waiting_feeds.add(feed)
+            else:
+                self._poll_feed(feed, bell, now_ns, "all")
+
+        if waiting_feeds:
+            self._load.give_turns(lambda feed, frames: self._poll_feed(feed, bell, now_ns, frames))
+            for feed in waiting_feeds.intersection(due_feeds):  # for its deadlines, or a reload
+                self._poll_feed(feed, bell, now_ns, "none")
+
+        self._are_all_live = all(feed.is_live for feed in feeds)
+        if waiting_feeds or any(feed.touched for feed in feeds):
+            return now_ns
+        next_polls_ns = [feed.polled_ns + feed.interval_ns for feed in feeds]
+        return min([now_ns + HEARTBEAT_NS, *next_polls_ns])
+
+    def _poll_feed(self, feed: CameraFeed, bell: Bell, now_ns: int, frames: FramesToRead) -> int:
+        """Returns the number of frames that have passed a sampler."""
         was_live = feed.is_live
+        sampled_before = feed.sampled_frames
+        unread_before = feed.unread_frames
         try:
-            feed.poll(now_ns, bell, self.wake)
+            feed.poll(now_ns, bell, self.wake, frames)
         except Exception as error:
             feed.on_poll_error(error)
         feed.interval_ns = self._poll_interval_ns(feed)
         feed.polled_ns = now_ns
-
         if was_live and not feed.is_live:  # listeners wait for its end, and no next frame comes
             self._next_sweep_ns = now_ns
+
+        sampled_frames = feed.sampled_frames - sampled_before
+        self._load.note_poll(feed, sampled_frames, feed.unread_frames - unread_before)
+        return sampled_frames
 
     def _poll_interval_ns(self, feed: CameraFeed) -> int:
         if self._is_bell_deleted and feed.reader is not None:

@@ -281,6 +281,7 @@ class StageGraph:
 
     Attributes:
         deadlines_ns: The time from capture to result that each application on the camera allows.
+        weight: That of its heaviest application.
         stages: By index, in topological order.
         source: The index of the stage that yields the camera's frames.
         camera_detector: The stage of the camera's own detections, if an application uses them.
@@ -299,6 +300,7 @@ class StageGraph:
         self.deadlines_ns = {
             app: plan.applications[app].deadline_ns for app in plan.applications_on(camera)
         }
+        self.weight = max((plan.applications[app].weight for app in self.deadlines_ns), default=1.0)
         self._plan = plan
         self._sinks = [
             (planned, sink)
