@@ -283,10 +283,13 @@ class CameraFeed:
 
     @property
     def may_wait(self) -> bool:
-        """Returns whether an overloaded node may leave its frames unread. A client awaits a result
-        for each one."""
-        is_open_ended = self._frame_limit is None and self._source.kind is not Kind.CLIENT
-        return is_open_ended and not self._source.lossless
+        """Returns whether an overloaded node may leave its frames unread."""
+        source = self._source
+        if source.lossless or source.kind is Kind.CLIENT or self._frame_limit is not None:
+            return False  # someone awaits a result for each frame
+        # A recording, a large preview or an observer would lose them too.
+        records_frames = self._recording is not None and source.main_stream is None
+        return not records_frames and not self._needs_full_frames
 
     @property
     def is_idle(self) -> bool:

@@ -179,10 +179,13 @@ class FrameDispatcher:
             if has_turns and feed.may_wait:
                 waiting_feeds.add(feed)
             else:
+                waiting_feeds.discard(feed)
                 self._poll_feed(feed, bell, now_ns, "all")
 
         if waiting_feeds:
-            self._load.give_turns(lambda feed, frames: self._poll_feed(feed, bell, now_ns, frames))
+            self._load.give_turns(
+                feeds, lambda feed, frames: self._poll_feed(feed, bell, now_ns, frames)
+            )
             for feed in waiting_feeds.intersection(due_feeds):  # for its deadlines, or a reload
                 self._poll_feed(feed, bell, now_ns, "none")
 

@@ -73,11 +73,22 @@ def test_a_camera_saves_up_only_two_turns_while_it_is_off():
 def test_a_queue_that_stands_still_holds_up_the_cameras_for_one_period():
     control = LoadControl(lambda: DeviceLoad(waiting=8))
     control.pacing = Pacing(MILLISECOND, max_jobs=8)
-    feed = Mock(**{"pipeline.lossless": False})
+    feed = Mock(**{"pipeline.lossless": False, "pipeline.open_tasks": 8})
     control.turns.waiting.add(feed)
-    control.give_turns(lambda *_: pytest.fail("the queue is full"))
+    control.give_turns([feed], lambda *_: pytest.fail("the queue is full"))
     control.adjust([feed], PERIOD_NS)
     assert control.pacing == Pacing()
+
+
+def test_the_jobs_of_others_leave_a_camera_its_turn():
+    control = LoadControl(lambda: DeviceLoad(waiting=50))
+    control.pacing = Pacing(MILLISECOND, max_jobs=8)
+    feed = Mock(**{"pipeline.open_tasks": 0, "pipeline.graph.weight": 1})
+    client = Mock(may_wait=False, **{"pipeline.open_tasks": 50})
+    control.turns.waiting.add(feed)
+    read = Mock(return_value=1)
+    control.give_turns([feed, client], read)
+    read.assert_called_once_with(feed, "all")
 
 
 @pytest.mark.slow

@@ -78,15 +78,19 @@ class LoadControl:
             self._frames[feed] += frames
         self._unread_frames += unread_frames
 
-    def give_turns(self, read: Callable[[CameraFeed, FramesToRead], int]) -> None:
-        """Lets waiting cameras *read* for as long as there is room. The others go on waiting.
+    def give_turns(
+        self, feeds: Sequence[CameraFeed], read: Callable[[CameraFeed, FramesToRead], int]
+    ) -> None:
+        """Lets the waiting ones of *feeds* *read* for as long as there is room.
 
         *read* returns the number of frames that have passed a sampler.
         """
         room = math.inf
         waiting_jobs = 0
         if self.pacing.max_jobs is not None:
-            waiting_jobs = self._devices().waiting
+            # The jobs of peers, and of cameras that never wait, must not take all of the room.
+            own_frames = sum(feed.pipeline.open_tasks for feed in feeds if feed.may_wait)
+            waiting_jobs = min(self._devices().waiting, own_frames)
             room = self.pacing.max_jobs - waiting_jobs
         end_cpu_ns = time.thread_time_ns() + _MAX_READING_NS
 
