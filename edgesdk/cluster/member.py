@@ -409,6 +409,9 @@ class Member:
     def _demand(self, key: int, items: int) -> None:
         self._step(lambda balancer, now: balancer.ended_alone(key, items, False, now))
 
+    def note_unserved(self, digest: str, frames: int) -> None:
+        self._demand(model_key(digest), frames)
+
     def place(self, request: Request) -> None:
         """Routes *request* now, or batches it with later requests of its stream."""
         if self._closed:

@@ -150,6 +150,7 @@ class Worker:
         self._explain = explain
         self._users = 0
         self._ended = False
+        self._loss: EdgeError | None = None  # why it was killed
         self._state = threading.RLock()
         parent_end, child_end = socket.socketpair()
         self._output = tempfile.TemporaryFile()  # noqa: SIM115 - lives as long as the child
@@ -202,12 +203,15 @@ class Worker:
                 self._kill()
                 text = f"the process of {self._name} {self._exit_description()}"
                 error = WorkerCrashed(text, detail=self._output_since(0))
+                if self._loss is not None:  # it was killed for another call in flight
+                    error = unpacked_error(*packed_error(self._loss))
             except BaseException:  # its answer would be taken for that of the next call
                 self._kill()
                 raise
         if error is None:
             return result
         if isinstance(error, DeviceLost):
+            self._loss = self._loss or unpacked_error(*packed_error(error))
             self._kill()
         raise self._explain(error, self._output_since(start)) if self._explain else error
 

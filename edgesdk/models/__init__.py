@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any
 
 from edgesdk.models.card import ModelCard, load_card
 from edgesdk.models.card_schema import Variant
-from edgesdk.models.registry import ModelRegistry, RegisteredModel, default_cache
 
 if TYPE_CHECKING:
     from edgesdk.models.codec import Codec
     from edgesdk.models.preprocess import Geometry
+    from edgesdk.models.registry import ModelRegistry, RegisteredModel, default_cache
 
 __all__ = [
     "Codec",
@@ -27,8 +27,14 @@ __all__ = [
     "load_card",
 ]
 
-# the codec needs OpenCV, which a process that only reads cards should not have to load
-_LATE = {"Codec": "edgesdk.models.codec", "Geometry": "edgesdk.models.preprocess"}
+# A process that only reads cards needs no codec, and an accelerator's worker needs no registry.
+_LATE = {
+    "Codec": "edgesdk.models.codec",
+    "Geometry": "edgesdk.models.preprocess",
+    "ModelRegistry": "edgesdk.models.registry",
+    "RegisteredModel": "edgesdk.models.registry",
+    "default_cache": "edgesdk.models.registry",
+}
 
 
 def __getattr__(name: str) -> Any:

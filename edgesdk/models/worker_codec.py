@@ -67,24 +67,28 @@ def split_images(images: Sequence[_T], sizes: Sequence[int]) -> list[tuple[Seque
     return parts
 
 
-def install_codec(
+def codec_wrapper(
     session: Session, card: ModelCard, variant: Variant, spec: IOSpec
 ) -> Wrapper | None:
-    """Creates the codec of a model in the worker of *session*, for :func:`run_in_worker`.
+    """Describes the codec of a model in the worker of *session*, for :func:`run_in_worker`.
 
-    Returns None if the session has no worker, or the node itself needs the model's tensors. Raises
-    BackendError.
+    Returns None if the session has no worker, or the node itself needs the model's tensors.
     """
     if card.document.backbone is not None or isinstance(card.decode, Raw):
         return None
     if isinstance(session, RenewableSession):
-        return session.on_current_session(lambda inner: install_codec(inner, card, variant, spec))
+        return session.on_current_session(lambda inner: codec_wrapper(inner, card, variant, spec))
     if not isinstance(session, WorkerSession):
         return None
+    return Wrapper(f"{__name__}:wrap", (card, variant, spec))
 
-    wrapper = Wrapper(f"{__name__}:wrap", (card, variant, spec))
-    session.install(wrapper)
-    return wrapper
+
+def install_codec(session: Session, wrapper: Wrapper) -> None:
+    """Creates the codec in the worker now, instead of in the first batch. Raises BackendError."""
+    if isinstance(session, RenewableSession):
+        session.on_current_session(lambda inner: install_codec(inner, wrapper))
+    elif isinstance(session, WorkerSession):
+        session.install(wrapper)
 
 
 def run_in_worker(session: Session, wrapper: Wrapper, batch: ImageBatch) -> DecodedBatch:

@@ -88,6 +88,10 @@ class ClusterMember(Protocol):
         """Routes *request*, which has terms. Runs on the dispatcher and must not block."""
         ...
 
+    def note_unserved(self, digest: str, frames: int) -> None:
+        """Counts *frames* for the model *digest* that were lost before they became requests."""
+        ...
+
     def exchange_pressure(self, pressure: Pressure) -> Sequence[Pressure]:
         """Publishes this node's load pressure to its peers, and returns their last known pressure.
 

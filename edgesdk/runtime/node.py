@@ -182,6 +182,7 @@ class Node:
         self._load = LoadControl(
             lambda: self.inference.executor_pool.device_load(),
             has_peers=lambda: self.inference.member is not None,
+            on_unserved=self._note_unserved,
         )
         self.dispatcher = FrameDispatcher(
             lambda: self.pipeline_manager.polled, self._sweep, [self.host.swept], self._load
@@ -729,6 +730,14 @@ class Node:
         backlogs = (feed.pipeline.backlog for feed in self.feeds.values())
         self._health.poll(lambda: self.spec.applications, backlogs, now_ns)
         self.pipeline_manager.identities.poll(now_ns)
+
+    def _note_unserved(self, feed: CameraFeed, frames: int) -> None:
+        """Tells the peers of a camera's unread *frames*, so that they load its first model."""
+        member = self.inference.member
+        for stage in feed.pipeline.graph.inferences:
+            if member is not None and not stage.planned.is_optional:
+                member.note_unserved(feed.pipeline.ports[stage.index].model.digest, frames)
+                return
 
     def _keep_pixels(self, camera: str, keep: bool, full_frames: bool) -> None:
         feed = self.feeds.get(camera)

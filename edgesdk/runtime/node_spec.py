@@ -234,6 +234,13 @@ class NodeSpec:
         return compile_applications(pairs, resolve)
 
     @property
+    def has_lone_camera(self) -> bool:
+        """Returns whether one live camera is all that the node has to serve."""
+        serves_others = self.config.cluster is not None or self.config.serve is not None
+        has_file = any(source.lossless for source in self.sources.values())
+        return len(self.sources) == 1 and not has_file and not serves_others
+
+    @property
     def applications(self) -> list[Application[Any]]:
         return [placement.application for placement in self.placements]
 

@@ -200,6 +200,10 @@ class PlanBuilder:
         holds_frames = plan.shares_pixels or inference.observers or spec.config.web.has_ui
         self._loader.serial_ns = _SERIAL_HELD_NS if holds_frames else _SERIAL_NS
         self._loader.records.workload = workload_of(spec, plan)
+        if spec.has_lone_camera:
+            self._loader.has_lone_camera.set()
+        else:
+            self._loader.has_lone_camera.clear()
 
         standing = self._standing or inference.member is not None
         manager = inference.model_manager

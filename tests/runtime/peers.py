@@ -118,6 +118,9 @@ class PeerPlacer:
         if not self.peer.run(request.model.card.digest, parts, shape, reading, done):
             self.node.report([Outcome(request, dropped="deadline")])
 
+    def note_unserved(self, digest: str, frames: int) -> None:
+        pass
+
     def exchange_pressure(self, pressure: object) -> tuple[()]:
         return ()
 

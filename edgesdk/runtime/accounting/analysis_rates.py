@@ -150,7 +150,8 @@ class AnalysisRates:
             if problem is None:
                 continue
             if self.blames_devices and problem.cause == "overrun":
-                explanation, remedy = _EXPLANATIONS["inference"]
+                explanation = "the devices cannot keep up with the frames"
+                _, remedy = _EXPLANATIONS["inference"]
                 problem = replace(
                     problem, cause="inference", explanation=explanation, remedy=remedy
                 )

@@ -18,9 +18,9 @@ if TYPE_CHECKING:
 
 def can_be_followed(instance: Runnable, items: int) -> bool:
     """Returns whether another batch may start on a lane that runs *items* on *instance*."""
-    has_worker_codec = getattr(instance, "worker_codec", None) is not None
+    uses_worker_codec = getattr(instance, "uses_worker_codec", False)
     costs_ns = instance.costs_ns
-    return has_worker_codec and costs_ns[min(items, len(costs_ns)) - 1] <= MAX_WORKER_BATCH_NS
+    return uses_worker_codec and costs_ns[min(items, len(costs_ns)) - 1] <= MAX_WORKER_BATCH_NS
 
 
 class Lookahead:

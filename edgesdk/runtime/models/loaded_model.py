@@ -108,8 +108,8 @@ class LoadedModel(KnownModel):
     On a CPU, *load_resized* loads another instance with an input of the given height, and
     *smaller_inputs* holds those that are in use. *on_not_finite* is called for each such output.
     A *site_check* takes samples of its inputs, to compare its device with the CPU. If it
-    *is_remote*, that device is on another machine. *worker_codec* is its codec in the device's
-    worker process, if it has one there.
+    *is_remote*, that device is on another machine. *wrapper* is its codec for the device's worker
+    process, if that can run it, and is used unless the node *has_lone_camera*.
     """
 
     session: Session
@@ -130,12 +130,17 @@ class LoadedModel(KnownModel):
     on_not_finite: Callable[[], None] | None = None
     site_check: SiteCheck | None = None
     is_remote: bool = False
-    worker_codec: Wrapper | None = None
+    wrapper: Wrapper | None = None
+    has_lone_camera: threading.Event = field(default_factory=threading.Event)
     settled = True  # it is warmed up during loading
 
     @property
     def instances(self) -> Sequence[LoadedModel]:
         return (self, *self.others)
+
+    @property
+    def uses_worker_codec(self) -> bool:
+        return self.wrapper is not None and not self.has_lone_camera.is_set()
 
     @property
     def lanes(self) -> int:
@@ -206,7 +211,7 @@ class LoadedModel(KnownModel):
         if self.site_check is not None:
             self.site_check.offer(images[0])
         # A client's tensor may already be what the model takes.
-        if options and self.worker_codec is not None and not isinstance(images[0], InputImage):
+        if options and self.uses_worker_codec and not isinstance(images[0], InputImage):
             resized = self.codec.shrink(images)
             return ImageBatch(resized, sizes, tuple(options)), [image.geometry for image in resized]
 
@@ -227,8 +232,8 @@ class LoadedModel(KnownModel):
         """
         if isinstance(inputs, SerialBatch):
             return SerialBatch([self.infer(parts) for parts in inputs.parts])
-        if isinstance(inputs, ImageBatch) and self.worker_codec is not None:
-            return run_in_worker(self.session, self.worker_codec, inputs)
+        if isinstance(inputs, ImageBatch) and self.wrapper is not None:
+            return run_in_worker(self.session, self.wrapper, inputs)
         return self.session.infer(inputs)
 
     def decode(self, outputs: Any, geometries: Sequence[Any], options: Options) -> Sequence[Any]:

@@ -35,7 +35,7 @@ from edgesdk.models.comparison.overflows import OverflowCounter
 from edgesdk.models.comparison.runtimes import RuntimeComparison
 from edgesdk.models.memory import has_spare_memory
 from edgesdk.models.validation.batch_check import validate_batches
-from edgesdk.models.worker_codec import install_codec
+from edgesdk.models.worker_codec import codec_wrapper, install_codec
 from edgesdk.runtime.execution.request import MAX_GROUP, MAX_WORKER_BATCH_NS
 from edgesdk.runtime.models.builds.attempt import (
     LoadAttempt,
@@ -130,6 +130,8 @@ class ModelLoader:
         """The maximum duration of a SerialBatch for models loaded from now on, if inferences run in
         parallel.
         """
+        self.has_lone_camera = threading.Event()
+        """While it is set, the codecs run in the node. One in a worker needs about 8 MB more."""
         self._preferred = tuple(backends)
         self._store = store
         self._speeds_file = speeds or Path(os.devnull)
@@ -592,10 +594,11 @@ class ModelLoader:
                 resized_request = _LoadRequest((1,), cancel=cancel, single_ns=cost_ns)
                 return self._open(resized, resized_option, resized_request)
 
-            worker_codec = install_codec(session, card, option.variant, spec)
+            wrapper = codec_wrapper(session, card, option.variant, spec)
             serial_ns = self.serial_ns if parallel > 1 else 0
-            if worker_codec is not None:  # one call to the worker then serves several frames
-                serial_ns = MAX_WORKER_BATCH_NS
+            if wrapper is not None and not self.has_lone_camera.is_set():
+                install_codec(session, wrapper)
+                serial_ns = MAX_WORKER_BATCH_NS  # one call to the worker serves several frames
 
             return LoadedModel(
                 card,
@@ -618,7 +621,8 @@ class ModelLoader:
                 on_not_finite=on_not_finite,
                 site_check=self.comparison.site_check(candidate, admission, codec),
                 is_remote=device.is_remote,
-                worker_codec=worker_codec,
+                wrapper=wrapper,
+                has_lone_camera=self.has_lone_camera,
             )
         except BaseException:
             session.unload()

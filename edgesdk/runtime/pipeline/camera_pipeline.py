@@ -99,6 +99,7 @@ class CameraPipeline:
         self._longest_deadline_ns = max(graph.deadlines_ns.values())
         self._may_pause = may_pause
         self._queue = queue
+        self._inferred_in_a_row = 0  # of the frames that have passed a sampler
         self._stage_clocks = clocks
         self._services = services
         self._clock = clock
@@ -197,7 +198,13 @@ class CameraPipeline:
             self._settle_dropped_calls()
         elif self.keep_pixels:
             self._services.observed(self.graph.camera, info, view, ())
-        return any(requested.verdict != "skipped_sample" for requested in active.requested)
+
+        is_sampled = any(requested.verdict != "skipped_sample" for requested in active.requested)
+        if any(stage.planned.model is not None for stage in active.stages):
+            self._inferred_in_a_row += 1
+        elif is_sampled:
+            self._inferred_in_a_row = 0
+        return is_sampled
 
     def abandon(self) -> None:
         """Drops all frames in flight (``shutdown``)."""
@@ -214,6 +221,12 @@ class CameraPipeline:
     def open_tasks(self) -> int:
         """Returns the number of frames in flight."""
         return len(self._tasks)
+
+    @property
+    def keeps_inferring(self) -> bool:
+        """Returns whether its next frame probably needs a model. A gate lets single frames through
+        from time to time."""
+        return self._inferred_in_a_row > 1
 
     @property
     def has_full_queue(self) -> bool:

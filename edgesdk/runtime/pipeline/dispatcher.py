@@ -176,7 +176,7 @@ class FrameDispatcher:
                     feed.interval_ns = self._poll_interval_ns(feed)
                 continue
 
-            if has_turns and feed.may_wait:
+            if has_turns and self._load.must_wait(feed):
                 waiting_feeds.add(feed)
             else:
                 waiting_feeds.discard(feed)
@@ -184,7 +184,7 @@ class FrameDispatcher:
 
         if waiting_feeds:
             self._load.give_turns(
-                feeds, lambda feed, frames: self._poll_feed(feed, bell, now_ns, frames)
+                feeds, lambda feed, frames: self._poll_feed(feed, bell, now_ns, frames), now_ns
             )
             for feed in waiting_feeds.intersection(due_feeds):  # for its deadlines, or a reload
                 self._poll_feed(feed, bell, now_ns, "none")

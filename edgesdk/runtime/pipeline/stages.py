@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import logging
 import math
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from edgesdk.capture.demand import Rate
@@ -23,6 +25,7 @@ from edgesdk.graph.regions import Layout
 from edgesdk.runtime.accounting.latency import LatencyHistogram
 from edgesdk.runtime.accounting.track_scores import TrackScoreCheck
 from edgesdk.runtime.execution.request import ImageRegion, OperatorCall
+from edgesdk.runtime.pipeline.feed.overload import CameraClaim
 from edgesdk.runtime.pipeline.regions import RegionControl, downscale
 from edgesdk.support.time_units import SECOND
 
@@ -281,7 +284,6 @@ class StageGraph:
 
     Attributes:
         deadlines_ns: The time from capture to result that each application on the camera allows.
-        weight: That of its heaviest application.
         stages: By index, in topological order.
         source: The index of the stage that yields the camera's frames.
         camera_detector: The stage of the camera's own detections, if an application uses them.
@@ -300,7 +302,6 @@ class StageGraph:
         self.deadlines_ns = {
             app: plan.applications[app].deadline_ns for app in plan.applications_on(camera)
         }
-        self.weight = max((plan.applications[app].weight for app in self.deadlines_ns), default=1.0)
         self._plan = plan
         self._sinks = [
             (planned, sink)
@@ -390,6 +391,14 @@ class StageGraph:
     def is_still(self) -> bool:
         """Returns whether all work is behind gates, none of which has seen motion lately."""
         return self._is_gated and all(gate.still_ns >= _MIN_STILL_NS for gate in self.gates)
+
+    @cached_property
+    def claim(self) -> CameraClaim:
+        """Returns what the camera's applications ask of the scheduler."""
+        cameras = Counter(app for app, _ in self._plan.outputs)
+        share = max(self._plan.applications[app].weight / cameras[app] for app in self.deadlines_ns)
+        interval_ns = round(SECOND / max(self.sampled_fps.values()))
+        return CameraClaim(share, min(self.deadlines_ns.values()), interval_ns)
 
     @property
     def gates(self) -> list[Gate]:

@@ -17,7 +17,7 @@ class MockModel:
     """Stands for a model with a codec in its worker. Its inferences wait for the gate."""
 
     name = digest = runs_on = "mock"
-    worker_codec = object()
+    uses_worker_codec = True
     max_batch, settled = 1, True
 
     def __init__(self, cost_ns):

@@ -40,7 +40,9 @@ def card(cards, tmp_path, monkeypatch):
 @pytest.fixture
 def model(card):
     loader = ModelLoader(backends=("worker",))
-    yield loader.load(load_card(card))
+    model = loader.load(load_card(card))
+    yield model
+    model.unload()
     loader.close()
 
 
@@ -96,6 +98,16 @@ def test_a_lost_worker_is_replaced_and_leaves_no_memory(card, model, fault, erro
     assert not shared_files()
 
 
+def test_both_calls_in_flight_say_that_the_device_hangs(card, model):
+    with ThreadPoolExecutor(2) as pool:
+        card.with_name("fault").write_text("hang")
+        first = pool.submit(detect, model, 1)
+        wait_for(lambda: not card.with_name("fault").exists(), "the first call to hang")
+        second = pool.submit(detect, model, 2)
+    for call in first, second:
+        assert "did not respond" in str(call.exception())
+
+
 def test_outputs_that_are_not_numbers_fail_only_their_frame(card, model):
     card.with_name("fault").write_text("nan")
     with pytest.raises(InferFailed) as in_node:
@@ -108,6 +120,20 @@ def test_outputs_that_are_not_numbers_fail_only_their_frame(card, model):
         vars(in_node.value),
     )
     assert detect(model, 1)["items"]
+
+
+@pytest.mark.parametrize("cameras", ["a", "ab"])
+def test_a_lone_camera_spares_the_workers_memory(card, cameras):
+    @edge.app(deadline="60s")
+    def look(camera):
+        return camera.sample(fps=5).detect(str(card))
+
+    records = []
+    sources = dict.fromkeys(cameras, "synthetic:?width=320&height=240")
+    config = Config(node=NodeConfig(backends=("worker",)))
+    with Node([look], sources, config=config, on_result=records.append):
+        wait_for(lambda: any(record["state"] == "ok" for record in records), "a result")
+        assert bool(shared_files()) == (len(cameras) > 1)
 
 
 def test_tracks_and_counts_equal_those_without_a_worker(card):

@@ -17,7 +17,15 @@ from edgesdk.runtime.accounting import analysis_rates
 from edgesdk.runtime.execution import limits
 from edgesdk.runtime.pipeline.feed import load_control
 from edgesdk.runtime.pipeline.feed.load_control import DeviceLoad, LoadControl
-from edgesdk.runtime.pipeline.feed.overload import PERIOD_NS, Pacing, PeriodLoad, Turns, pacing_for
+from edgesdk.runtime.pipeline.feed.overload import (
+    PERIOD_NS,
+    CameraClaim,
+    Pacing,
+    PeriodLoad,
+    Turns,
+    pacing_for,
+    urgent_claims,
+)
 from edgesdk.support.time_units import MILLISECOND, SECOND
 from tests.waiting import wait_for
 
@@ -29,10 +37,9 @@ def test_few_cameras_or_a_light_load_wait_for_nothing(change):
     assert pacing_for(BUSY._replace(**change)) == Pacing()
 
 
-@pytest.mark.parametrize("change", [{"load": 0.2}, {"has_relief": True}])
-def test_the_queue_may_grow_while_that_costs_little_or_brings_help(change):
+def test_the_queue_is_short_unless_a_longer_one_brings_help():
     assert pacing_for(BUSY).max_jobs == 100  # a quarter of the deadline
-    assert pacing_for(BUSY._replace(**change)).max_jobs is None
+    assert pacing_for(BUSY._replace(has_relief=True)).max_jobs is None
 
 
 def test_a_pass_is_short_beside_the_deadline_and_the_fastest_camera():
@@ -70,25 +77,69 @@ def test_a_camera_saves_up_only_two_turns_while_it_is_off():
     assert served(turns, weights, 10).count(0) <= 3 + 2
 
 
-def test_a_queue_that_stands_still_holds_up_the_cameras_for_one_period():
-    control = LoadControl(lambda: DeviceLoad(waiting=8))
+USUAL = CameraClaim(1, 2 * SECOND, 200 * MILLISECOND)
+
+
+@pytest.mark.parametrize("change", [{"share": 2}, {"deadline_ns": SECOND}])
+def test_a_camera_that_the_owner_has_put_first_does_not_wait(change):
+    first = USUAL._replace(**change)
+    assert urgent_claims([first, USUAL, USUAL, USUAL]) == {first}
+    assert urgent_claims([first, first, first, USUAL]) == set()
+
+
+@pytest.mark.parametrize(
+    "change", [{"deadline_ns": 400 * MILLISECOND}, {"interval_ns": 2 * SECOND}]
+)
+def test_frames_that_would_expire_in_the_ring_do_not_wait(change):
+    tight = USUAL._replace(**change)
+    assert urgent_claims([tight] * 4) == {tight}
+
+
+def mock_feed(open_tasks=0, *, keeps_inferring=True, may_wait=True):
+    graph = Mock(claim=USUAL, ladders=())
+    pipeline = Mock(graph=graph, lossless=False, has_full_queue=False)
+    pipeline.configure_mock(open_tasks=open_tasks, keeps_inferring=keeps_inferring)
+    return Mock(pipeline=pipeline, may_wait=may_wait)
+
+
+def read_beside_a_full_queue(feeds):
+    """Returns the control, and which frames each of *feeds* has read in one pass."""
+    control = LoadControl(lambda: DeviceLoad(waiting=50))
     control.pacing = Pacing(MILLISECOND, max_jobs=8)
-    feed = Mock(**{"pipeline.lossless": False, "pipeline.open_tasks": 8})
-    control.turns.waiting.add(feed)
-    control.give_turns([feed], lambda *_: pytest.fail("the queue is full"))
-    control.adjust([feed], PERIOD_NS)
-    assert control.pacing == Pacing()
+    control.turns.waiting.update(feed for feed in feeds if feed.may_wait)
+    read = Mock(return_value=1)
+    control.give_turns(feeds, read, SECOND)
+    return control, dict(call.args for call in read.call_args_list)
+
+
+def test_a_full_queue_holds_up_only_cameras_that_need_a_model():
+    busy, still = mock_feed(50), mock_feed(keeps_inferring=False)
+    assert read_beside_a_full_queue([busy, still])[1] == {still: "all"}
 
 
 def test_the_jobs_of_others_leave_a_camera_its_turn():
-    control = LoadControl(lambda: DeviceLoad(waiting=50))
-    control.pacing = Pacing(MILLISECOND, max_jobs=8)
-    feed = Mock(**{"pipeline.open_tasks": 0, "pipeline.graph.weight": 1})
-    client = Mock(may_wait=False, **{"pipeline.open_tasks": 50})
-    control.turns.waiting.add(feed)
-    read = Mock(return_value=1)
-    control.give_turns([feed, client], read)
-    read.assert_called_once_with(feed, "all")
+    feed, client = mock_feed(), mock_feed(50, may_wait=False)
+    assert read_beside_a_full_queue([feed, client])[1] == {feed: "all"}
+
+
+def test_a_queue_that_stands_still_holds_up_the_cameras_for_one_period():
+    feed = mock_feed(50)
+    control, _ = read_beside_a_full_queue([feed])
+    control.adjust([feed], SECOND)
+    assert control.pacing == Pacing()
+
+
+@pytest.mark.parametrize("busy_share", [0.3, 1])
+def test_unread_frames_are_demand_for_peers_if_the_devices_are_the_limit(busy_share):
+    now_ns, on_unserved, feed = 0, Mock(), mock_feed()
+    control = LoadControl(lambda: DeviceLoad(busy_ns=busy_share * now_ns), on_unserved=on_unserved)
+    for _ in range(8):
+        now_ns += PERIOD_NS
+        control.note_poll(feed, frames=2, unread_frames=3)
+        control.adjust([feed], now_ns)
+    assert {call.args for call in on_unserved.call_args_list} == (
+        {(feed, 3)} if busy_share == 1 else set()
+    )
 
 
 @pytest.mark.slow

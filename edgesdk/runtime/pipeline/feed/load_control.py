@@ -10,11 +10,13 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from edgesdk.runtime.pipeline.feed.overload import (
     PERIOD_NS,
+    CameraClaim,
     FramesToRead,
     Pacing,
     PeriodLoad,
     Turns,
     pacing_for,
+    urgent_claims,
 )
 from edgesdk.support.time_units import MILLISECOND
 
@@ -43,45 +45,60 @@ class _Counters(NamedTuple):
 class LoadControl:
     """Paces the dispatcher, which owns it.
 
+    *on_unserved* gets a camera and the number of its frames that were never read while the devices
+    were busy.
+
     Attributes:
         pacing: That of the present period.
-        turns: The dispatcher adds the cameras that may have a frame.
+        turns: The dispatcher adds the cameras that may have a frame and :meth:`must_wait`.
     """
 
     def __init__(
         self,
         devices: Callable[[], DeviceLoad] = DeviceLoad,
         has_peers: Callable[[], bool] = lambda: False,
+        on_unserved: Callable[[CameraFeed, int], None] = lambda feed, frames: None,
     ) -> None:
         self.pacing = Pacing()
         self.turns: Turns[CameraFeed] = Turns()
         self._devices = devices
         self._has_peers = has_peers
+        self._on_unserved = on_unserved
+        self._urgent_claims: set[CameraClaim] = set()
         self._device_share = 0.0
         self._last_load = 0.0
-        self._was_behind = False
+        # When a camera last went on waiting, for either reason.
+        self._lacked_time_ns = -math.inf
+        self._lacked_room_ns = -math.inf
 
         # Of the present period.
         self._start = _Counters()
         self._frames: Counter[CameraFeed] = Counter()
-        self._unread_frames = 0
-        self._is_behind = False
+        self._unread_frames: Counter[CameraFeed] = Counter()
 
     @property
     def are_devices_busy(self) -> bool:
         """Returns whether the devices are the limit, rather than the node's process."""
         return self._device_share > _BUSY_DEVICE_SHARE
 
+    def must_wait(self, feed: CameraFeed) -> bool:
+        """Returns whether *feed* is read only in its turns."""
+        return feed.may_wait and feed.pipeline.graph.claim not in self._urgent_claims
+
     def note_poll(self, feed: CameraFeed, frames: int, unread_frames: int) -> None:
         """Records that a poll of *feed* has passed *frames* through a sampler."""
         if frames:
             self._frames[feed] += frames
-        self._unread_frames += unread_frames
+        if unread_frames:
+            self._unread_frames[feed] += unread_frames
 
     def give_turns(
-        self, feeds: Sequence[CameraFeed], read: Callable[[CameraFeed, FramesToRead], int]
+        self,
+        feeds: Sequence[CameraFeed],
+        read: Callable[[CameraFeed, FramesToRead], int],
+        now_ns: int,
     ) -> None:
-        """Lets the waiting ones of *feeds* *read* for as long as there is room.
+        """Lets the waiting ones of *feeds* *read* for as long as there is time and room.
 
         *read* returns the number of frames that have passed a sampler.
         """
@@ -89,62 +106,76 @@ class LoadControl:
         waiting_jobs = 0
         if self.pacing.max_jobs is not None:
             # The jobs of peers, and of cameras that never wait, must not take all of the room.
-            own_frames = sum(feed.pipeline.open_tasks for feed in feeds if feed.may_wait)
+            own_frames = sum(feed.pipeline.open_tasks for feed in feeds if self.must_wait(feed))
             waiting_jobs = min(self._devices().waiting, own_frames)
             room = self.pacing.max_jobs - waiting_jobs
         end_cpu_ns = time.thread_time_ns() + _MAX_READING_NS
 
         for feed in self.turns.in_order():
-            if room <= 0 or time.thread_time_ns() > end_cpu_ns:
-                self._is_behind = True
-                return
-            if waiting_jobs and feed.pipeline.has_full_queue:
-                self._is_behind = True
+            pipeline = feed.pipeline
+            lacks_room = room <= 0 or (waiting_jobs and pipeline.has_full_queue)
+            if lacks_room and pipeline.keeps_inferring:
+                self._lacked_room_ns = now_ns
                 continue
+            if time.thread_time_ns() > end_cpu_ns:
+                self._lacked_time_ns = now_ns
+                return
 
-            tasks_before = feed.pipeline.open_tasks
-            frames = read(feed, "newest" if self._is_behind or self._was_behind else "all")
-            room -= max(0, feed.pipeline.open_tasks - tasks_before)
-            self.turns.take(feed, frames / feed.pipeline.graph.weight)
+            behind_ns = self._lacked_time_ns
+            if pipeline.keeps_inferring:
+                behind_ns = max(behind_ns, self._lacked_room_ns)
+            tasks_before = pipeline.open_tasks
+            frames = read(feed, "newest" if now_ns - behind_ns < PERIOD_NS else "all")
+
+            if room <= 0:  # it is still, or has no model, and has taken nobody's place
+                self.turns.waiting.discard(feed)
+                continue
+            self.turns.take(feed, frames / pipeline.graph.claim.share)
+            if pipeline.keeps_inferring:
+                room -= max(0, pipeline.open_tasks - tasks_before)
 
     def adjust(self, feeds: Sequence[CameraFeed], now_ns: int) -> None:
         """Chooses the next pacing, if a period has ended."""
         if now_ns - self._start.time_ns < PERIOD_NS:
             return
         end = _Counters(now_ns, time.thread_time_ns(), self._devices())
-        executed = end.devices.executed - self._start.devices.executed
-        if self._is_behind and executed and not self._frames:
-            self._start = end  # only a frame that is read shows how many have come
-            return
+        busy_ns = end.devices.busy_ns - self._start.devices.busy_ns
+        self._device_share += (busy_ns / (now_ns - self._start.time_ns) - self._device_share) / 2
+        if self.are_devices_busy:
+            for feed, frames in self._unread_frames.items():
+                self._on_unserved(feed, frames)
 
-        duration_ns = end.time_ns - self._start.time_ns
-        device_share = (end.devices.busy_ns - self._start.devices.busy_ns) / duration_ns
-        self._device_share += (device_share - self._device_share) / 2
-
-        load = (end.cpu_ns - self._start.cpu_ns) / duration_ns
-        load *= 1 + self._unread_frames / max(1, self._frames.total())
-        # A file waits for each result, so passes would slow it, and it fills the queue on purpose.
-        if not self._frames or any(feed.pipeline.lossless and not feed.ended for feed in feeds):
-            self.pacing = Pacing()
-        else:
-            busy_feeds = self._frames.keys() | self.turns.waiting
-            graphs = [feed.pipeline.graph for feed in busy_feeds]
-            has_helpers = self._has_peers() or any(graph.ladders for graph in graphs)
-            period = PeriodLoad(
-                duration_ns,
-                min(load, self._last_load),  # a start or a reload is busy for one period
-                cameras=len(busy_feeds),
-                most_frames=max(self._frames.values()),
-                executed=executed,
-                deadline_ns=min(min(graph.deadlines_ns.values()) for graph in graphs),
-                has_relief=self.are_devices_busy and has_helpers,
-            )
-            self.pacing = pacing_for(period)
-
+        self.pacing = self._next_pacing(feeds, end)
+        self._urgent_claims = urgent_claims([feed.pipeline.graph.claim for feed in feeds])
         self.turns.keep_only(set(feeds))
-        self._last_load = load
-        self._was_behind = self._is_behind
         self._start = end
         self._frames.clear()
-        self._unread_frames = 0
-        self._is_behind = False
+        self._unread_frames.clear()
+
+    def _next_pacing(self, feeds: Sequence[CameraFeed], end: _Counters) -> Pacing:
+        start = self._start
+        executed = end.devices.executed - start.devices.executed
+        if not self._frames:
+            # Only a frame that is read shows how many have come. Stuck devices hold up nothing.
+            return self.pacing if executed and self._lacked_room_ns > start.time_ns else Pacing()
+        # A file waits for each result, so passes would slow it, and it fills the queue on purpose.
+        if any(feed.pipeline.lossless and not feed.ended for feed in feeds):
+            return Pacing()
+
+        duration_ns = end.time_ns - start.time_ns
+        offered_share = 1 + self._unread_frames.total() / self._frames.total()
+        load = offered_share * (end.cpu_ns - start.cpu_ns) / duration_ns
+        last_load, self._last_load = self._last_load, load
+
+        graphs = [feed.pipeline.graph for feed in self._frames.keys() | self.turns.waiting]
+        has_helpers = self._has_peers() or any(graph.ladders for graph in graphs)
+        period = PeriodLoad(
+            duration_ns,
+            min(load, last_load),  # a start or a reload is busy for one period
+            cameras=len(graphs),
+            most_frames=max(self._frames.values()),
+            executed=executed,
+            deadline_ns=min(graph.claim.deadline_ns for graph in graphs),
+            has_relief=self.are_devices_busy and has_helpers,
+        )
+        return pacing_for(period)
