@@ -734,10 +734,8 @@ class Node:
     def _note_unserved(self, feed: CameraFeed, frames: int) -> None:
         """Tells the peers of a camera's unread *frames*, so that they load its first model."""
         member = self.inference.member
-        for stage in feed.pipeline.graph.inferences:
-            if member is not None and not stage.planned.is_optional:
-                member.note_unserved(feed.pipeline.ports[stage.index].model.digest, frames)
-                return
+        if member is not None and (inferences := feed.pipeline.graph.inferences):
+            member.note_unserved(feed.pipeline.ports[inferences[0].index].model.digest, frames)
 
     def _keep_pixels(self, camera: str, keep: bool, full_frames: bool) -> None:
         feed = self.feeds.get(camera)
