@@ -38,6 +38,10 @@ _BUILD_POLL_S = 1.0
 _STUCK_S = 5.0
 # By default, a CPU-bound Python thread would delay the transport thread by 5 ms per switch.
 _THREAD_SWITCH_INTERVAL_S = 0.001
+# The new objects that start a garbage collection. With Python's fixed number, the frames in flight
+# of many cameras start several per second, which take 5 % of the dispatcher's time.
+_GC_OBJECTS = gc.get_threshold()[0]
+_GC_OBJECTS_PER_CAMERA = 200
 _CHECKS_PER_WATCHDOG_PERIOD = 6
 
 
@@ -173,6 +177,7 @@ def run_agent(
                 gc.collect()  # the node before this one
             # Start-up objects live for good. Freezing them keeps later garbage collections short.
             gc.freeze()
+            gc.set_threshold(max(_GC_OBJECTS, _GC_OBJECTS_PER_CAMERA * len(running.node.feeds)))
             gc.enable()
             log.info("%s is up: %s", running.node.name, _status(running))
             if not has_started:

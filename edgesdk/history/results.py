@@ -154,6 +154,8 @@ class _HourFiles(RecordWriter):
         self.cameras_without_boxes: set[str] = set()
         self.error = ""  # of the last delivery
         self.write_start_s: float | None = None
+        # The last file of each camera and application that was synced with its folders.
+        self._synced_files: dict[tuple[str, str], str] = {}
         self._folder_of = folder_of
         self._current_plan = plan
         self._plan: ExecutionPlan | None = None
@@ -217,14 +219,18 @@ class _HourFiles(RecordWriter):
         data = b"".join(line.payload + b"\n" for line in lines)
         try:
             with locked_folder(hour):
-                append_lines(path, data)
+                is_new = append_lines(path, data)
         except FileNotFoundError:
             Path(hour).mkdir(parents=True, exist_ok=True, mode=0o700)
             with locked_folder(hour):
-                append_lines(path, data)
+                is_new = append_lines(path, data)
 
+        stream = camera, os.path.basename(name)
+        if is_new:
+            self._synced_files.pop(stream, None)
         if route in self.last_counts:
-            self.syncer.add(Path(path))
+            self.syncer.add(Path(path), is_new=self._synced_files.get(stream) != path)
+            self._synced_files[stream] = path
             # Taken out and put back, because the dispatcher may note a later record at any moment.
             last_count = self.last_counts.pop(route)
             if all(line.id != last_count for line in lines):

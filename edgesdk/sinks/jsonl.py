@@ -260,11 +260,11 @@ class LineFile(RecordWriter):
             self.close()  # reopening removes the partial line
 
 
-def append_lines(path: str, lines: bytes) -> None:
+def append_lines(path: str, lines: bytes) -> bool:
     """Appends complete *lines* to a file of this node's own, which the caller has to itself.
 
-    It creates the file, and first removes a partial line that a crash has left. Raises OSError, and
-    has then added nothing.
+    It creates the file, and first removes a partial line that a crash has left. Returns whether the
+    file was new or empty. Raises OSError, and has then added nothing.
     """
     file = os.open(path, _OPEN_FLAGS, _NEW_FILE_MODE)
     try:
@@ -279,6 +279,7 @@ def append_lines(path: str, lines: bytes) -> None:
             raise
     finally:
         os.close(file)
+    return not length
 
 
 def _write_all(file: int, data: bytes) -> None:

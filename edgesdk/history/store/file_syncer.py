@@ -28,10 +28,9 @@ class FileSyncer:
             "history sync", self._sync, None, delay_s=None, gather_s=_GATHER_S, on_stop=self._sync
         )
 
-    def add(self, file: Path) -> None:
-        """Syncs *file* within 5 s, and its folders, which may be new. Never waits."""
-        if file not in self._pending:  # or else its folders follow it anyway
-            self._pending.update([file, *self._folders_of(file)])
+    def add(self, file: Path, *, is_new: bool = True) -> None:
+        """Syncs *file* within 5 s, and its folders if it *is_new*. Never waits."""
+        self._pending.update([file, *self._folders_of(file)] if is_new else [file])
         self._loop.start()
         self._loop.wake()
 
