@@ -164,7 +164,7 @@ def start_agent(index: int, config: dict[str, Any], stack: ExitStack) -> psutil.
     with Path(f"{index}.log").open("w") as log:
         agent = psutil.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
     stack.callback(agent.wait)
-    stack.callback(lambda: agent.poll() is None and agent.terminate())
+    stack.callback(lambda: agent.terminate() if agent.poll() is None else None)
     return agent
 
 

@@ -73,7 +73,6 @@ class Codec:
     image_bytes: int
     picture_bytes: int
     form: int
-    warns_of_unlabelled_classes = True
 
     def __init__(self, card: ModelCard, variant: Variant, spec: IOSpec | None = None) -> None:
         inputs = card.inputs_of(variant)
@@ -233,7 +232,7 @@ class Codec:
         return values
 
     def warn_of_unlabelled_classes(self, values: Sequence[Value]) -> None:
-        """Logs what decode() would, for *values* that another process has decoded."""
+        """Logs what decode() would, for *values* from a process whose log nobody reads."""
         for value in values:
             if isinstance(value, Detections):
                 for label_id in set(value.label_ids.tolist()):
@@ -363,8 +362,7 @@ class Codec:
         name = self._labels.get(label_id)
         if name:
             return name
-        is_new = label_id not in self._warned_class_ids
-        if self._labels and is_new and self.warns_of_unlabelled_classes:
+        if self._labels and label_id not in self._warned_class_ids:
             self._warned_class_ids.add(label_id)
             text = "%s: the model reports the class %d, which the card has no label for"
             log.warning(text, self.card.name, label_id)

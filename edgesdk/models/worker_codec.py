@@ -108,9 +108,7 @@ def wrap(
     infer: _Infer, card: ModelCard, variant: Variant, spec: IOSpec
 ) -> Callable[[ImageBatch], DecodedBatch]:
     """Returns the function that runs the batches of one model."""
-    codec = Codec(card, variant, spec)
-    codec.warns_of_unlabelled_classes = False  # the node does, whose log the owner reads
-    return partial(_run, infer, codec)
+    return partial(_run, infer, Codec(card, variant, spec))
 
 
 def _run(infer: _Infer, codec: Codec, batch: ImageBatch) -> DecodedBatch:
