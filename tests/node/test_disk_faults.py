@@ -13,11 +13,14 @@ import pytest
 
 import edgesdk
 from edgesdk.errors import EdgeError
+from edgesdk.graph.frames import FrameInfo
 from edgesdk.history.results import HistorySink
 from edgesdk.history.store import file_syncer
 from edgesdk.integrations.notifications.notifier import Notifier
 from edgesdk.node.diagnostics import disk_monitor
+from edgesdk.runtime.accounting.ledger import End
 from edgesdk.runtime.accounting.totals import TotalName, TotalsStore, saved_totals
+from edgesdk.runtime.delivery.results import record
 from edgesdk.sinks.outbox import DiskOutbox, OutboxLimits
 from edgesdk.support.listen import free_port
 from tests.waiting import PATIENCE, wait_for
@@ -289,8 +292,7 @@ def test_only_new_counts_are_synced_and_they_survive_a_power_cut(card, monkeypat
     }
     sink = HistorySink(card.path, card.path.joinpath)
     for camera, output in outputs.items():
-        line = json.dumps(output, separators=(",", ":")).encode()
-        sink.outbox.put(camera, f"{camera}/day/hour/app.jsonl", line)
+        sink.put(record("app", camera, FrameInfo(1, 1, 0, 0, 64, 48), End("ok"), {"count": output}))
     sink.start()
 
     wait_for(lambda: {card.path / "line", card.path / "zone"} <= set(synced), skip_s=1)
@@ -298,6 +300,5 @@ def test_only_new_counts_are_synced_and_they_survive_a_power_cut(card, monkeypat
     sink.close()
     assert not any("quiet" in path.parts for path in synced)
     for camera in "line", "zone":
-        assert (
-            json.loads((card.path / camera / "day/hour/app.jsonl").read_text()) == outputs[camera]
-        )
+        (file,) = (card.path / camera).glob("*/*/app.jsonl")
+        assert json.loads(file.read_text())["outputs"] == {"count": outputs[camera]}
