@@ -22,12 +22,12 @@ def check_size(plans: Iterable[ExecutionPlan]) -> None:
                 applications.update(operator.applications)
                 inferences.add((operator.camera, operator.id))
 
-    for count, limit, things in (
+    for count, limit, description in (
         (len(applications), MAX_APPLICATIONS, "applications that use a model"),
         (len(inferences), MAX_INFERENCES, "uses of a model on all of its cameras together"),
     ):
         if count > limit:
             raise UsageError(
-                f"this node would have {count} {things}, and the limit is {limit}; move cameras "
-                "to another node, which may run on the same machine"
+                f"this node would have {count} {description}, and the limit is {limit}; move "
+                "cameras to another node, which may run on the same machine"
             )

@@ -29,7 +29,9 @@ from edgesdk.runtime.pipeline.feed.overload import (
 from edgesdk.support.time_units import MILLISECOND, SECOND
 from tests.waiting import wait_for
 
-BUSY = PeriodLoad(PERIOD_NS, load=2.0, cameras=128, most_frames=2, executed=200, deadline_ns=SECOND)
+BUSY = PeriodLoad(
+    PERIOD_NS, load=2.0, cameras=128, busiest_camera_frames=2, executed=200, deadline_ns=SECOND
+)
 
 
 @pytest.mark.parametrize("change", [{"cameras": 3}, {"load": 0.1}])
@@ -44,7 +46,7 @@ def test_the_queue_is_short_unless_a_longer_one_brings_help():
 
 def test_a_pass_is_short_beside_the_deadline_and_the_fastest_camera():
     assert pacing_for(BUSY._replace(deadline_ns=120 * MILLISECOND)).pass_ns == 10 * MILLISECOND
-    assert pacing_for(BUSY._replace(most_frames=25)).pass_ns == 10 * MILLISECOND
+    assert pacing_for(BUSY._replace(busiest_camera_frames=25)).pass_ns == 10 * MILLISECOND
 
 
 def served(turns, weights, passes, is_ready=lambda camera, number: True):

@@ -173,7 +173,7 @@ class LoadControl:
             duration_ns,
             min(load, last_load),  # a start or a reload is busy for one period
             cameras=len(graphs),
-            most_frames=max(self._frames.values()),
+            busiest_camera_frames=max(self._frames.values()),
             executed=executed,
             deadline_ns=min(graph.claim.deadline_ns for graph in graphs),
             has_relief=self.are_devices_busy and has_helpers,

@@ -41,7 +41,8 @@ class PeriodLoad(NamedTuple):
 
     Attributes:
         load: The cores that the dispatcher would have used, had it read every frame.
-        cameras: Those that have read a frame or wait with one. The busiest has read *most_frames*.
+        cameras: Those that have read a frame or wait with one.
+        busiest_camera_frames: The highest number of frames that one of them has read.
         executed: The number of requests that the devices have run.
         deadline_ns: The shortest of any application.
         has_relief: Whether the devices are busy, and peers or cheaper models could take over.
@@ -50,7 +51,7 @@ class PeriodLoad(NamedTuple):
     duration_ns: int
     load: float
     cameras: int
-    most_frames: int
+    busiest_camera_frames: int
     executed: int
     deadline_ns: int
     has_relief: bool = False
@@ -79,7 +80,7 @@ def pacing_for(period: PeriodLoad) -> Pacing:
         _MAX_PASS_NS,
         queue_ns // _PASSES_PER_QUEUE,
         # A second frame of a camera in the same pass would replace the first in its queue.
-        period.duration_ns // period.most_frames // 2,
+        period.duration_ns // period.busiest_camera_frames // 2,
     )
     if period.has_relief:  # peers and cheaper models are used only when jobs queue up
         return Pacing(pass_ns)
