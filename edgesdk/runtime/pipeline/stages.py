@@ -400,6 +400,12 @@ class StageGraph:
         interval_ns = round(SECOND / max(self.sampled_fps.values()))
         return CameraClaim(share, min(self.deadlines_ns.values()), interval_ns)
 
+    @cached_property
+    def has_unshared_inferences(self) -> bool:
+        """Returns whether an application does without one of the camera's inferences."""
+        apps = set(self.deadlines_ns)
+        return any(not apps <= stage.planned.applications for stage in self.inferences)
+
     @property
     def gates(self) -> list[Gate]:
         return [stage.step for stage in self._selectors if isinstance(stage.step, Gate)]

@@ -27,6 +27,7 @@ from edgesdk.runtime.pipeline.feed.overload import (
     urgent_claims,
 )
 from edgesdk.support.time_units import MILLISECOND, SECOND
+from tests.runtime.mock_node import MockNode
 from tests.waiting import wait_for
 
 BUSY = PeriodLoad(
@@ -97,8 +98,13 @@ def test_frames_that_would_expire_in_the_ring_do_not_wait(change):
     assert urgent_claims([tight] * 4) == {tight}
 
 
-def mock_feed(open_tasks=0, *, keeps_inferring=True, may_wait=True):
-    graph = Mock(claim=USUAL, ladders=())
+@edge.operator(version=1)
+def brightness(frame) -> edge.Measurement:
+    return edge.Measurement("brightness", {"mean": float(frame.mean())})
+
+
+def mock_feed(open_tasks=0, *, keeps_inferring=True, may_wait=True, is_divided=False):
+    graph = Mock(claim=USUAL, ladders=(), has_unshared_inferences=is_divided)
     pipeline = Mock(graph=graph, lossless=False, has_full_queue=False)
     pipeline.configure_mock(open_tasks=open_tasks, keeps_inferring=keeps_inferring)
     return Mock(pipeline=pipeline, may_wait=may_wait)
@@ -122,6 +128,29 @@ def test_a_full_queue_holds_up_only_cameras_that_need_a_model():
 def test_the_jobs_of_others_leave_a_camera_its_turn():
     feed, client = mock_feed(), mock_feed(50, may_wait=False)
     assert read_beside_a_full_queue([feed, client])[1] == {feed: "all"}
+
+
+@pytest.mark.parametrize(("other_frames", "is_read"), [(2, False), (30, True)])
+def test_cameras_that_never_wait_do_not_get_the_devices_to_themselves(other_frames, is_read):
+    feed, recorded = mock_feed(20), mock_feed(other_frames, may_wait=False)
+    assert bool(read_beside_a_full_queue([feed, recorded])[1]) == is_read
+
+
+@pytest.mark.parametrize("are_devices_busy", [False, True])
+def test_a_busy_device_holds_up_no_application_for_another(monkeypatch, are_devices_busy):
+    monkeypatch.setattr(LoadControl, "are_devices_busy", are_devices_busy)
+    plain, divided = mock_feed(50), mock_feed(is_divided=True)
+    assert list(read_beside_a_full_queue([plain, divided])[1]) == [divided] * are_devices_busy
+
+
+@pytest.mark.parametrize(("has_model", "is_divided"), [(True, False), (False, True)])
+def test_applications_share_a_turn_if_they_share_their_inferences(has_model, is_divided):
+    @edge.app
+    def look(camera, *, has_model: bool):
+        return camera.detect("detect") if has_model else camera.apply(brightness)
+
+    apps = [look._configured(name, {"has_model": name == "a" or has_model}) for name in "ab"]
+    assert MockNode(apps).pipeline.graph.has_unshared_inferences == is_divided
 
 
 def test_a_queue_that_stands_still_holds_up_the_cameras_for_one_period():

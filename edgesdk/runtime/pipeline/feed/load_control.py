@@ -85,6 +85,12 @@ class LoadControl:
         """Returns whether *feed* is read only in its turns."""
         return feed.may_wait and feed.pipeline.graph.claim not in self._urgent_claims
 
+    def _awaits_room(self, feed: CameraFeed) -> bool:
+        # An unread frame is lost to all of a camera's applications. If they ask different things
+        # of a busy device, only the scheduler can serve each by its weight.
+        is_divided = self.are_devices_busy and feed.pipeline.graph.has_unshared_inferences
+        return self.must_wait(feed) and not is_divided
+
     def note_poll(self, feed: CameraFeed, frames: int, unread_frames: int) -> None:
         """Records that a poll of *feed* has passed *frames* through a sampler."""
         if frames:
@@ -102,19 +108,14 @@ class LoadControl:
 
         *read* returns the number of frames that have passed a sampler.
         """
-        room = math.inf
-        waiting_jobs = 0
-        if self.pacing.max_jobs is not None:
-            # The jobs of peers, and of cameras that never wait, must not take all of the room.
-            own_frames = sum(feed.pipeline.open_tasks for feed in feeds if self.must_wait(feed))
-            waiting_jobs = min(self._devices().waiting, own_frames)
-            room = self.pacing.max_jobs - waiting_jobs
+        room, waiting_jobs = self._room(feeds)
         end_cpu_ns = time.thread_time_ns() + _MAX_READING_NS
 
         for feed in self.turns.in_order():
             pipeline = feed.pipeline
             lacks_room = room <= 0 or (waiting_jobs and pipeline.has_full_queue)
-            if lacks_room and pipeline.keeps_inferring:
+            needs_room = pipeline.keeps_inferring and self._awaits_room(feed)
+            if lacks_room and needs_room:
                 self._lacked_room_ns = now_ns
                 continue
             if time.thread_time_ns() > end_cpu_ns:
@@ -122,17 +123,39 @@ class LoadControl:
                 return
 
             behind_ns = self._lacked_time_ns
-            if pipeline.keeps_inferring:
+            if needs_room:
                 behind_ns = max(behind_ns, self._lacked_room_ns)
             tasks_before = pipeline.open_tasks
             frames = read(feed, "newest" if now_ns - behind_ns < PERIOD_NS else "all")
 
-            if room <= 0:  # it is still, or has no model, and has taken nobody's place
+            if room <= 0:  # it has taken nobody's place
                 self.turns.waiting.discard(feed)
                 continue
             self.turns.take(feed, frames / pipeline.graph.claim.share)
             if pipeline.keeps_inferring:
                 room -= max(0, pipeline.open_tasks - tasks_before)
+
+    def _room(self, feeds: Sequence[CameraFeed]) -> tuple[float, int]:
+        """Returns how many more frames may be read for the devices, and how many jobs count against
+        that. Those of peers and clients do not, or they could take all of the room."""
+        max_jobs = self.pacing.max_jobs
+        if max_jobs is None:
+            return math.inf, 0
+
+        own_frames = 0
+        other_frames = 0
+        for feed in feeds:
+            if self._awaits_room(feed):
+                own_frames += feed.pipeline.open_tasks
+            elif feed.pipeline.keeps_inferring:
+                other_frames += feed.pipeline.open_tasks
+
+        all_jobs = self._devices().waiting
+        # If other cameras fill the queue, a limit would only leave the devices to them.
+        if 2 * min(all_jobs, other_frames) > max_jobs:
+            return math.inf, 0
+        own_jobs = min(all_jobs, own_frames)
+        return max_jobs - own_jobs, own_jobs
 
     def adjust(self, feeds: Sequence[CameraFeed], now_ns: int) -> None:
         """Chooses the next pacing, if a period has ended."""
