@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from edgesdk.fleet.portal.lists.table import MAX_BYTES as LIST_BYTES
 from edgesdk.fleet.portal.routes import accounts, cameras, imports, jobs
 from edgesdk.fleet.portal.routes.call import Call, Portal, Route
+from edgesdk.support.tables.limits import MAX_BYTES as LIST_BYTES
 
 __all__ = ["LIST_BYTES", "ROUTES", "Call", "Portal", "Route"]
 

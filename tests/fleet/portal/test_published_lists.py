@@ -301,7 +301,7 @@ def test_many_wide_rows_in_a_small_workbook_are_refused_before_they_are_parsed()
 
 
 def test_an_archive_is_refused_by_its_unpacked_size(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("edgesdk.fleet.portal.lists.table.MAX_BYTES", 1000)
+    monkeypatch.setattr("edgesdk.support.tables.limits.MAX_BYTES", 1000)
     with pytest.raises(PortalError, match="when unpacked"):
         read(zipped({"doc.kml": " " * 1001}))
 

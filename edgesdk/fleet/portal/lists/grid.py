@@ -2,27 +2,22 @@
 
 from __future__ import annotations
 
-import csv
 import itertools
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 
-from edgesdk.errors import PortalError
+from edgesdk.errors import PortalError, UsageError
 from edgesdk.fleet.portal.lists.names import is_known
 from edgesdk.fleet.portal.lists.table import MAX_COLUMNS, ListRow, ListTable
 from edgesdk.fleet.portal.lists.values import is_address
-
-Line = tuple[int, Sequence[str]]
-"""A row's number and its cells."""
+from edgesdk.support.tables.text import SEPARATORS, Line, csv_lines, stated_separator
 
 _TOP_ROWS = 50  # in which the header is searched
 _HEAD_CHARACTERS = 64 << 10  # in which the separator is searched
 _SENTENCE_CHARACTERS = 40  # a cell of this length is prose, even if it contains a known name
 _MAX_NAME_CHARACTERS = 100
-_SEPARATOR_LINE = re.compile(r'\s*"?sep=(.)"?[,;\t]*(?:\r\n?|\n)', re.IGNORECASE)
-_LINE = re.compile(r"[^\r\n]*(?:\r\n?|\n)|[^\r\n]+")
 _NUMERIC = re.compile(r"-?\d+[.,]\d+")
 _NO_LIST = (
     "this is no list of cameras: expected CSV with a header line such as "
@@ -31,44 +26,27 @@ _NO_LIST = (
 
 
 def read_csv(text: str) -> ListTable:
-    """Reads text that is separated by commas, semicolons, tabs or bars. Raises PortalError."""
-    separator_line = _SEPARATOR_LINE.match(text)
-    start = separator_line.end() if separator_line else 0
+    """Reads text that is separated by commas, semicolons, tabs or bars. Raises UsageError."""
+    separator, start = stated_separator(text)
     head = text[start : start + _HEAD_CHARACTERS]
-    if separator_line:
-        separator = separator_line[1]
-    else:
-        separator = max(",;\t|", key=lambda candidate: _separator_score(head, candidate))
+    separator = separator or max(SEPARATORS, key=lambda mark: _separator_score(head, mark))
     if separator not in head and "://" not in head:
         raise PortalError(_NO_LIST)
 
-    _, rows = read_grid(_lines(text, start, separator))
+    _, rows = read_grid(csv_lines(text, separator, start))
     return ListTable("CSV", rows)
 
 
 def _separator_score(head: str, separator: str) -> tuple[int, int, int]:
     """Rates a separator by the column names that it reveals, then by rows of equal width."""
-    rows: list[list[str]] = []
-    with suppress(csv.Error):
-        reader = csv.reader(_LINE.findall(head), delimiter=separator, skipinitialspace=True)
-        rows.extend(itertools.islice(reader, _TOP_ROWS))
+    rows: list[Sequence[str]] = []
+    with suppress(UsageError):
+        rows.extend(cells for _, cells in itertools.islice(csv_lines(head, separator), _TOP_ROWS))
     rows = [row[:MAX_COLUMNS] for row in rows if len(row) > 1]
     if not rows:
         return 0, 0, 0
     ((commonest_width, row_count),) = Counter(map(len, rows)).most_common(1)
     return max(map(_count_known_names, rows)), row_count, commonest_width
-
-
-def _lines(text: str, start: int, separator: str) -> Iterator[Line]:
-    number = text.count("\n", 0, start)
-    # io.StringIO would hold a copy of four bytes per character.
-    lines = (match[0] for match in _LINE.finditer(text, start))
-    try:
-        for cells in csv.reader(lines, delimiter=separator, skipinitialspace=True):
-            number += 1
-            yield number, cells
-    except (csv.Error, ValueError) as error:
-        raise PortalError(f"line {number + 1}: {error}; is a quotation mark not closed?") from None
 
 
 def read_grid(lines: Iterable[Line], sheet: str = "") -> tuple[list[str], Iterator[ListRow]]:

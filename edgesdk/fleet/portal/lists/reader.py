@@ -8,27 +8,21 @@ from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 
-from edgesdk.errors import PortalError
+from edgesdk.errors import PortalError, UsageError
 from edgesdk.fleet.portal.cameras.addresses import public_name, public_origin, public_text
 from edgesdk.fleet.portal.lists.cameras import RowConverter
 from edgesdk.fleet.portal.lists.columns import choose_columns, is_secret
 from edgesdk.fleet.portal.lists.documents import read_json, read_node_configuration, read_xml_list
-from edgesdk.fleet.portal.lists.encoding import ENCODINGS, decode
 from edgesdk.fleet.portal.lists.grid import read_csv
 from edgesdk.fleet.portal.lists.listed import CameraList, ListedCamera
 from edgesdk.fleet.portal.lists.names import COLUMNS, leaf, normalised_name
-from edgesdk.fleet.portal.lists.table import (
-    MAX_COLUMNS,
-    ListRow,
-    ListTable,
-    check_count,
-    check_size,
-    open_archive,
-    read_member,
-)
+from edgesdk.fleet.portal.lists.table import MAX_COLUMNS, MAX_ROWS, ListRow, ListTable, check_size
 from edgesdk.fleet.portal.lists.values import is_blank
+from edgesdk.support.tables.encoding import ENCODINGS, decode
+from edgesdk.support.tables.limits import check_count, is_archive, open_archive, read_member
 
 __all__ = [
     "COLUMNS",
@@ -43,10 +37,18 @@ _SAMPLE_ROWS = 1000
 _NODE_CAMERA_TABLE = re.compile(r"^[ \t]*\[cameras\.", re.MULTILINE)
 _JSON_START = re.compile(r'\s*(?:\{|\[\s*(?:[\[{"\d\]]|$))')
 _LIST_SUFFIXES = (".kml", ".csv", ".geojson", ".json", ".xml")
-_OLE_MAGIC = b"\xd0\xcf\x11\xe0"
-_ZIP_MAGIC = b"PK\x03\x04"
 
 
+@contextmanager
+def _as_refusal() -> Iterator[None]:
+    """Gives an HTTP status to the errors of :mod:`edgesdk.support.tables`."""
+    try:
+        yield
+    except UsageError as error:
+        raise PortalError(str(error)) from None
+
+
+@_as_refusal()
 def read_camera_list(
     data: bytes,
     *,
@@ -103,19 +105,14 @@ def read_camera_list(
     camera_list.notes += choice.notes
     converter = RowConverter(camera_list, choice, local=local, base=base, swap=swap)
     for count, row in enumerate(itertools.chain(first_rows, table.rows), 1):
-        check_count(count)
+        check_count(count, "rows", MAX_ROWS)
         converter.add(row)
     return camera_list
 
 
 def _read_table(data: bytes, camera_list: CameraList, encoding: str, sheet: str) -> ListTable:
     """Recognises the format by the content, and records the encoding in *camera_list*."""
-    if data.startswith(_OLE_MAGIC):
-        raise PortalError(
-            "this is an xls file or an encrypted workbook: save the spreadsheet as CSV, or as xlsx "
-            "without a password"
-        )
-    if data.startswith(_ZIP_MAGIC):
+    if is_archive(data):
         with open_archive(data) as archive:
             if "xl/workbook.xml" in archive.namelist():
                 # Imported here, because openpyxl loads slowly.
@@ -143,8 +140,6 @@ def _read_table(data: bytes, camera_list: CameraList, encoding: str, sheet: str)
 def _list_among(files: Sequence[str]) -> str:
     """Returns the list among the *files* of a KMZ or ZIP archive."""
     files = [name for name in files if not name.startswith("__MACOSX/")]
-    if "META-INF/manifest.xml" in files:
-        raise PortalError("this is an OpenDocument file: save the spreadsheet as CSV or xlsx")
     if "doc.kml" in files:
         return "doc.kml"
     lists = [name for name in files if name.lower().endswith(_LIST_SUFFIXES)]

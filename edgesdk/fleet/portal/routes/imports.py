@@ -13,12 +13,12 @@ from edgesdk.fleet.portal.cameras.fetch import fetch
 from edgesdk.fleet.portal.cameras.merge import ListMerge
 from edgesdk.fleet.portal.cameras.onvif import onvif_list, unusable_devices
 from edgesdk.fleet.portal.cameras.tags import is_swallowed, stored_tag, tag_name, tag_names
-from edgesdk.fleet.portal.lists.encoding import ENCODINGS
 from edgesdk.fleet.portal.lists.reader import COLUMNS, CameraList, ListedCamera, read_camera_list
-from edgesdk.fleet.portal.lists.table import MAX_BYTES
 from edgesdk.fleet.portal.ownership import Owned
 from edgesdk.fleet.portal.routes.call import Call, Route
 from edgesdk.support.durations import format_count
+from edgesdk.support.tables.encoding import ENCODINGS
+from edgesdk.support.tables.limits import MAX_BYTES
 
 _MAX_REPORTED_ROWS = 200
 _PREVIEW_ROWS = 20

@@ -1,11 +1,11 @@
-"""Decodes a list whose character encoding is not known."""
+"""Decodes a file whose character encoding is not known."""
 
 from __future__ import annotations
 
 import codecs
 import re
 
-from edgesdk.errors import PortalError
+from edgesdk.errors import UsageError
 
 ENCODINGS = {
     "utf-8": "Unicode (UTF-8)",
@@ -37,7 +37,7 @@ _ASCII_CELLS = re.compile(
 
 
 def decode(data: bytes, encoding: str = "") -> tuple[str, str, bool]:
-    """Returns the text, its encoding, and whether that is a guess. Raises PortalError."""
+    """Returns the text, its encoding, and whether that is a guess. Raises UsageError."""
     import chardet
 
     is_chosen = bool(encoding)
@@ -50,11 +50,11 @@ def decode(data: bytes, encoding: str = "") -> tuple[str, str, bool]:
         text = data.decode(encoding, errors="replace").lstrip("\ufeff").rstrip("\0\x1a")
     except (LookupError, ValueError):
         valid_names = ", ".join(ENCODINGS)
-        raise PortalError(
+        raise UsageError(
             f"unknown encoding {encoding[:30]!r}: expected one of {valid_names}"
         ) from None
     if "\0" in text:
-        raise PortalError("this is not a text file: save a spreadsheet as CSV or xlsx")
+        raise UsageError("this is not a text file: save a spreadsheet as CSV or xlsx")
 
     name = "utf-8" if encoding in ("ascii", "utf-8-sig") else codecs.lookup(encoding).name
     return text, name, not is_chosen and not name.startswith("utf")
