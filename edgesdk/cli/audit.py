@@ -21,9 +21,16 @@ from edgesdk.errors import UsageError
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.history.audit.audits import audit, audited_spans
 from edgesdk.history.audit.comparison import AuditReport, AuditShare, LineName, compare
-from edgesdk.history.audit.tally import CrossingTally
+from edgesdk.history.audit.tally import CrossingTally, times_by_line, with_periods
 from edgesdk.history.audit.tally_file import read_tally
-from edgesdk.history.counts.logs import SECOND_US, SLOT_US, CounterLog, spans_without
+from edgesdk.history.counts.logs import (
+    SECOND_US,
+    SLOT_US,
+    CounterLog,
+    TimeSpan,
+    spans_without,
+    united_spans,
+)
 from edgesdk.history.counts.periods import with_offset
 from edgesdk.history.counts.report import CountReport
 from edgesdk.history.replay.configured import (
@@ -43,6 +50,7 @@ from edgesdk.support.records import print_line
 from edgesdk.support.time_units import DAY, MILLISECOND
 
 _LEAD_MS = 3000  # a link's video begins this long before the crossing
+_MIN_TURN_CROSSINGS = 5  # fewer may miss each other's time by chance
 _SLOT_S = SLOT_US // SECOND_US
 
 
@@ -105,7 +113,8 @@ def _of_line(tally: CrossingTally, name: str) -> CrossingTally:
     if len({line.casefold() for line in own}) > 1:
         raise UsageError(f"--name {name}: the tally has the lines {', '.join(tally.lines)}")
     crossings = [true._replace(line=name) for true in tally.crossings if true.line in own]
-    return replace(tally, lines=[name], crossings=crossings)
+    watched = united_spans(span for line in own for span in tally.watched_on(line))
+    return replace(tally, lines=[name], crossings=crossings, watched=watched, watched_by_line={})
 
 
 def _in_period(tally: CrossingTally, options: AuditOptions) -> CrossingTally:
@@ -116,14 +125,43 @@ def _in_period(tally: CrossingTally, options: AuditOptions) -> CrossingTally:
     if options.last and is_whole_day(options.last):
         end_ms += DAY // MILLISECOND
     crossings = [true for true in tally.crossings if start_ms <= true.at_ms <= end_ms]
-    watched = spans_without(tally.watched, [(-1, start_ms), (end_ms, sys.maxsize)])
-    if not tally.watched and crossings:
-        times_ms = [crossing.at_ms for crossing in crossings]
+    tally = replace(tally, crossings=crossings)
+    if tally.watched:
+        outside = [(-1, start_ms), (end_ms, sys.maxsize)]
+        periods = {line: spans_without(tally.watched_on(line), outside) for line in tally.lines}
+    else:
         has_start, has_end = (text and not is_whole_day(text) for text in options[:2])
-        watched = [(start_ms if has_start else min(times_ms), end_ms if has_end else max(times_ms))]
-    if not watched:
+        periods = _implied_periods(
+            tally, start_ms if has_start else None, end_ms if has_end else None
+        )
+    if not any(periods.values()):
         raise UsageError("the tally has nothing between --from and --to")
-    return replace(tally, crossings=crossings, watched=watched)
+    return with_periods(tally, periods)
+
+
+def _implied_periods(
+    tally: CrossingTally, start_ms: int | None, end_ms: int | None
+) -> dict[str, list[TimeSpan]]:
+    """Returns the period of each line of a tally that states none. All lines share one, unless they
+    were evidently tallied in turn."""
+    by_line = times_by_line(tally)
+    turns = united_spans((min(times_ms), max(times_ms)) for times_ms in by_line.values())
+    if not turns:
+        return {}
+    if min(map(len, by_line.values())) < _MIN_TURN_CROSSINGS:
+        turns = [(turns[0][0], turns[-1][1])]
+    if len(turns) > 1:
+        print(
+            "warning: the lines were tallied at different times, so each is judged only for its "
+            "own; to state other periods, add rows with the directions start and end",
+            file=sys.stderr,
+        )
+    turns[0] = start_ms or turns[0][0], turns[0][1]
+    turns[-1] = turns[-1][0], end_ms or turns[-1][1]
+    return {
+        line: [(a, b) for a, b in turns if a <= times_ms[0] <= b]
+        for line, times_ms in by_line.items()
+    }
 
 
 def _stored_report(page: HistoryPage, tally: CrossingTally) -> CountReport:

@@ -108,7 +108,9 @@ def compare(
 
     judge = _Judge(tally, explain, fps, may_have_moved=may_have_moved)
     for line, true in crossings.items():
-        judge.add_line(line, true, logs.get(line) or CounterLog("line", [], [], []))
+        own_names = [name for name in names if lines[name] == line]
+        watched = united_spans(span for name in own_names for span in tally.watched_on(name))
+        judge.add_line(line, true, logs.get(line) or CounterLog("line", [], [], []), watched)
 
     report = judge.report
     report.mistakes.sort(key=lambda mistake: (mistake.kind == NOT_ANALYSED, mistake.at_ms))
@@ -150,16 +152,18 @@ class _Judge:
         if all(crossing.at_ms % _SECOND_MS == 0 for crossing in tally.crossings):
             self._late_ms += _SECOND_MS  # a clock shows the second that has begun
 
-    def add_line(self, line: LineName, true: Sequence[TrueCrossing], log: CounterLog) -> None:
+    def add_line(
+        self, line: LineName, true: Sequence[TrueCrossing], log: CounterLog, watched: list[TimeSpan]
+    ) -> None:
         delay_ms = self._delay_ms
         analysed = [(a // _MS_US - delay_ms, b // _MS_US + delay_ms) for a, b in log.analysed]
-        gaps = spans_without(self.report.watched, analysed)
+        gaps = spans_without(watched, analysed)
         gaps = [(start, end) for start, end in gaps if end - start >= _MIN_GAP_MS]
         self.report.not_analysed = united_spans([*self.report.not_analysed, *gaps])
         for direction in DIRECTIONS:
             counts = [(us // _MS_US, label) for us, label, way in log.counted if way == direction]
             own = [crossing for crossing in true if crossing.direction == direction]
-            self._add_direction(line, AuditRow(line[1], direction), own, counts, analysed)
+            self._add_direction(line, AuditRow(line[1], direction), own, counts, analysed, watched)
 
     def _add_direction(
         self,
@@ -168,6 +172,7 @@ class _Judge:
         true: Sequence[TrueCrossing],
         counts: Sequence[tuple[int, str]],
         analysed: Sequence[TimeSpan],
+        watched: Sequence[TimeSpan],
     ) -> None:
         """Fills in and adds *row*. *counts* are times and classes."""
         counted_ms = [at_ms for at_ms, _ in counts]
@@ -198,7 +203,7 @@ class _Judge:
         matched_counts = set(pairs.values())
         for index, (at_ms, label) in enumerate(counts):
             seen_ms = at_ms - shift_ms - self._delay_ms
-            if index not in matched_counts and _is_within(seen_ms, self.report.watched):
+            if index not in matched_counts and _is_within(seen_ms, watched):
                 row.extra += 1
                 mistake = AuditMistake("extra", at_ms, row.line, row.direction, label)
                 self.report.mistakes.append(mistake)

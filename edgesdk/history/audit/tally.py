@@ -5,6 +5,8 @@ from __future__ import annotations
 
 import re
 import threading
+from collections.abc import Mapping
+from itertools import chain
 from pathlib import Path
 from typing import Annotated, Literal, NamedTuple
 
@@ -12,16 +14,19 @@ import msgspec
 from msgspec import Meta
 
 from edgesdk.errors import EdgeError, UsageError
+from edgesdk.history.counts.logs import TimeSpan, united_spans
 from edgesdk.support.files import write_atomically
 from edgesdk.support.stores import DamagedDocument, read_document
 
 MAX_CROSSINGS = 20_000
+MAX_NAME = 200
 
 _FORMAT = 1
 _MAX_TALLIES = 1000
 _ID = re.compile(r"[0-9a-z-]{1,64}")
 _Time = Annotated[int, Meta(ge=0, le=1 << 42)]
-_Name = Annotated[str, Meta(max_length=200)]
+_Name = Annotated[str, Meta(max_length=MAX_NAME)]
+_Periods = Annotated[list[tuple[_Time, _Time]], Meta(max_length=1000)]
 _saving = threading.Lock()
 
 
@@ -37,6 +42,7 @@ class TrueCrossing(NamedTuple):
 class CrossingTally(msgspec.Struct, frozen=True, kw_only=True):
     """Holds the true *crossings* of the *lines* of *camera* in the periods that were *watched*.
 
+    *watched_by_line* has the periods of the lines that were watched for only a part of that time.
     *node* names the peer that has the camera, or is empty. *revision* counts the saves, so that
     one window does not overwrite what another has added.
     """
@@ -46,9 +52,39 @@ class CrossingTally(msgspec.Struct, frozen=True, kw_only=True):
     node: _Name = ""
     title: _Name = ""
     lines: Annotated[list[_Name], Meta(min_length=1, max_length=100)]
-    watched: Annotated[list[tuple[_Time, _Time]], Meta(max_length=1000)] = []
+    watched: _Periods = []
+    watched_by_line: Annotated[dict[_Name, _Periods], Meta(max_length=100)] = {}
     crossings: Annotated[list[TrueCrossing], Meta(max_length=MAX_CROSSINGS)] = []
     revision: Annotated[int, Meta(ge=0, lt=1 << 53)] = 0
+
+    def watched_on(self, line: str) -> list[TimeSpan]:
+        """Returns the periods in which *line* was watched."""
+        return self.watched_by_line.get(line, self.watched)
+
+
+def with_periods(tally: CrossingTally, stated: Mapping[str, list[TimeSpan]]) -> CrossingTally:
+    """Returns *tally* with the *stated* periods of some lines. Each other line gets those in which
+    it has a crossing, or else the time from its first crossing to its last."""
+    if not stated:
+        return tally
+    periods = dict(stated)
+    all_stated = set(chain(*stated.values()))
+    for line, times_ms in times_by_line(tally).items():
+        if line not in stated:
+            own = [(a, b) for a, b in all_stated if any(a <= at_ms <= b for at_ms in times_ms)]
+            periods[line] = united_spans(own) or [(min(times_ms), max(times_ms))]
+
+    watched = united_spans(chain(*periods.values()))
+    partial = {line: own for line, own in periods.items() if own != watched}
+    return msgspec.structs.replace(tally, watched=watched, watched_by_line=partial)
+
+
+def times_by_line(tally: CrossingTally) -> dict[str, list[int]]:
+    """Returns the times of the crossings of each line that has any."""
+    times_ms: dict[str, list[int]] = {}
+    for crossing in tally.crossings:
+        times_ms.setdefault(crossing.line, []).append(crossing.at_ms)
+    return times_ms
 
 
 class TallyStore:
@@ -78,8 +114,14 @@ class TallyStore:
                 raise UsageError("this tally was changed in another window; reload the page")
             if stored is None and len(self.ids()) >= _MAX_TALLIES:
                 raise UsageError(f"the node has {_MAX_TALLIES} tallies; delete some")
-            self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-            write_atomically(self._file(tally_id), msgspec.json.encode(saved))
+            try:
+                self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+                write_atomically(self._file(tally_id), msgspec.json.encode(saved))
+            except OSError as error:
+                raise EdgeError(
+                    f"the tally cannot be saved in {self._folder}: {error.strerror}; check that "
+                    "this folder is writable and has free space"
+                ) from None
         return saved
 
     def delete(self, tally_id: str) -> None:

@@ -19,7 +19,7 @@ from typer.testing import CliRunner
 from edgesdk.cli.counts import counts
 from edgesdk.cli.history import why
 from edgesdk.config import load_config
-from edgesdk.errors import UsageError
+from edgesdk.errors import EdgeError, UsageError
 from edgesdk.history.audit.comparison import NOT_ANALYSED, compare
 from edgesdk.history.audit.matching import matched_pairs
 from edgesdk.history.audit.tally import CrossingTally, TallyStore, TrueCrossing
@@ -132,7 +132,8 @@ def test_a_workbook_is_read(tmp_path):
         (b"1/2/2026 12:00:05,gate,in", "write 2026-01-02 or 2026-02-01"),
         (b"2026-12-17 12:00:05,gate,left", "expected in or out"),
         (b"2026-12-17 12:00:05,gate,start", "needs a later one with end"),
-        (b"2026-12-17 12:00:05,T\xfcr,in", "not in UTF-8"),
+        (b"08/01/2027 12:00:05,gate,in", "or save the spreadsheet as xlsx"),
+        (b"2026-12-17 12:00:05," + b"g" * 999 + b",in", "the line 'g{40}'… has over 200"),
         (b"", "no crossings"),
     ],
 )
@@ -160,6 +161,15 @@ def test_a_save_may_be_repeated_but_overwrites_no_other(tmp_path):
         store.save("x", CrossingTally(camera="door", lines=["b"]))
     with pytest.raises(UsageError, match="no id"):
         store.read("../x")
+
+
+def test_a_save_that_fails_says_so(tmp_path, monkeypatch):
+    def on_full_disk(*_):
+        raise OSError(28, "No space left on device")
+
+    monkeypatch.setattr("edgesdk.history.audit.tally.write_atomically", on_full_disk)
+    with pytest.raises(EdgeError, match=r"the tally cannot be saved in .*: No space left"):
+        TallyStore(tmp_path).save("x", CrossingTally(camera="door", lines=["a"]))
 
 
 @pytest.fixture(scope="module")
