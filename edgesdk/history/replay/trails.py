@@ -18,6 +18,7 @@ from edgesdk.history.events.result_columns import ResultLine, StoredOutput
 from edgesdk.history.replay.configured import PresentSettings
 from edgesdk.history.replay.recount import StoredCounting
 from edgesdk.history.store.archive import Archive
+from edgesdk.history.video.kept_reader import read_in_series
 from edgesdk.history.video.overlay import results_between
 from edgesdk.support.time_units import MICROSECOND
 from edgesdk.values import Detections
@@ -57,12 +58,11 @@ class StoredTrail:
     def from_results(self, spans: Iterable[TimeSpan]) -> Iterator[TrailFrame]:
         """Yields the tracks in the stored results, for a time without stored detections. They lack
         their first boxes and their hidden parts, so a counter may decide otherwise."""
-        # Each reading of a packed hour starts a process, so the spans of an hour are read together.
+        # Each reading of a packed hour scans its file, so the spans of an hour are read together.
         for _, grouped in groupby(spans, key=lambda span: span[0] // HOUR_US):
             of_hour = [(start * MICROSECOND, end * MICROSECOND) for start, end in grouped]
-            results = results_between(self._folder, of_hour[0][0], of_hour[-1][1]).get(
-                self._app, []
-            )
+            by_app = results_between(self._folder, of_hour[0][0], of_hour[-1][1], read_in_series)
+            results = by_app.get(self._app, [])
             times_ns = [result.captured.utc_ns for result in results]
             for span in of_hour:
                 first, end = (bisect_left(times_ns, time_ns) for time_ns in span)
