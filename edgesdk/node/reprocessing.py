@@ -113,6 +113,8 @@ class SharedRun:
             check_permission = partial(_check_permission, note, folder, name)
             return self._senders[name].process(request | settings, check_permission)
 
+        # A peer's trackers begin elsewhere, so this node may need other crops than the peer did.
+        stages = StageGraph(self._plan, camera).inferences
         helpers = Helpers(
             folder,
             Path(self._node.spec.sources[camera].location),
@@ -122,6 +124,7 @@ class SharedRun:
             ask=ask,
             local_progress=partial(_frames_done, self._node, camera),
             open_values=self._history.stored(camera).values.copy,
+            keeps_decoding=any(stage.boxes_depend_on_state for stage in stages),
         )
         self.helpers.append(helpers)
 

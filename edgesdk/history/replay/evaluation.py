@@ -198,11 +198,8 @@ class Evaluation:
 
     def _read_model_output(self, stage: Stage, frame: _Frame) -> None:
         """Adds the stored output of an inference *stage* to *frame*, if there is one."""
-        if stage.crops and stage.boxes not in frame.values:
-            return
-        image_count = len(frame.values[stage.boxes]) if stage.crops else 1
-        if not image_count:
-            frame.values[stage.index] = []
+        if stage.crops:
+            self._read_crop_values(stage, frame)
             return
 
         info = frame.info
@@ -212,7 +209,7 @@ class Evaluation:
             keys = present_key, *keys
 
         frame_key = info.incarnation, info.sequence
-        count = stage.stored_count(image_count)
+        count = stage.stored_count(1)
         for key in keys:
             entry = self._stored.values.value(key, frame_key, info.capture_utc_ns, count)
             if entry is not None:
@@ -222,6 +219,21 @@ class Evaluation:
                 if is_rescored(entry.provenance):
                     frame.updates[stage.index] = str(entry.provenance[0].card)
                 return
+
+    def _read_crop_values(self, stage: Stage, frame: _Frame) -> None:
+        boxes = frame.values.get(stage.boxes)
+        if boxes is None:
+            return
+        if not len(boxes):
+            frame.values[stage.index] = []
+            return
+        # A tracker soon has the boxes that it had live. Other state may never have them.
+        kinds = {planned.kind for planned in stage.box_sources if planned.role == "stateful"}
+        values = self._stored.values
+        if entry := values.crop_values(
+            stage.planned.id, frame.info, boxes, by_order=kinds <= {"track"}
+        ):
+            frame.values[stage.index] = entry.values
 
 
 def _can_run(stage: Stage, values: Mapping[int, Any]) -> bool:

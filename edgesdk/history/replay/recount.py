@@ -38,7 +38,7 @@ from edgesdk.history.replay.evaluation import EvaluatedFrame, Evaluation
 from edgesdk.history.replay.stored_camera import StoredCamera
 from edgesdk.history.store.archive import Archive
 from edgesdk.runtime.pipeline.stages import StageGraph
-from edgesdk.runtime.pipeline.stored_values import keys_of
+from edgesdk.runtime.pipeline.stored_values import BY_BOX, keys_of
 from edgesdk.support.records import encode
 from edgesdk.support.time_units import MICROSECOND
 
@@ -285,6 +285,7 @@ class StoredCounting:
                 if planned.kind == "gate":
                     has_passed[stage.index] = stored.has_passed(rows, planned.id)
                 if planned.kind == "gate" or planned.role == "inference":
-                    by_key = [stored.has_result(rows, key) for key in keys_of(planned)]
+                    keys = (planned.id, planned.id + BY_BOX) if stage.crops else keys_of(planned)
+                    by_key = [stored.has_result(rows, key) for key in keys]
                     coverage[stage.index] = is_reached, np.any(by_key, axis=0)
         return coverage

@@ -34,7 +34,8 @@ from edgesdk.runtime.models.choice import compile_with_choices
 from edgesdk.runtime.models.manager import Progress, no_progress
 from edgesdk.runtime.pipeline.score_heads import is_rescored
 from edgesdk.runtime.pipeline.stages import Stage, StageGraph
-from edgesdk.runtime.pipeline.stored_values import EXACT
+from edgesdk.runtime.pipeline.stored_values import BY_BOX, EXACT
+from edgesdk.runtime.pipeline.tracking import RESTART_KEY
 from edgesdk.support.time_units import DAY, HOUR
 
 # The cost of decoding and processing a frame, relative to skipping one.
@@ -114,6 +115,10 @@ def replay_node(
             rows = read_selection(parse_source(uris[camera]))
             history.rows[camera] = np.asarray(rows)  # a memmap is slow to index
             stored.add_rows(history.rows[camera])
+            if len(rows) and not quick:
+                first = FrameInfo(**frame_of(rows[0], KeyframeClock()))
+                if stored.gate(camera, RESTART_KEY, first):
+                    history.in_step[camera] = first.incarnation
             history.work[camera] = np.cumsum(1 + _DECODING_COST * rows["decode"].astype(np.int64))
         yield node
 
@@ -343,6 +348,11 @@ def _examine_rows(
                     unstored_stages.append(stage)
 
         reads_pixels = any(stage.index in pixel_readers for stage in active.stages)
+        # Only the run itself shows whether its crops are among the stored ones.
+        reads_pixels = reads_pixels or any(
+            stage.crops and not values.has_live_boxes(stage, frame, info.capture_utc_ns)
+            for stage in stored_stages
+        )
         is_outdated = any(
             values.is_outdated(stage.planned.id, frame, info.capture_utc_ns)
             for stage in stored_stages
@@ -357,6 +367,10 @@ def _examine_rows(
         # Another run over the recordings may sample them differently, or not have ended yet.
         flags.has_live_value[number] = any(
             not values.is_replayed(stage.planned.id, frame, info.capture_utc_ns)
+            and not (
+                stage.crops
+                and values.is_replayed(stage.planned.id + BY_BOX, frame, info.capture_utc_ns)
+            )
             for stage in stored_stages
         )
     return flags
@@ -401,6 +415,8 @@ def _is_stored(values: ValueReader, stage: Stage, frame: tuple[int, int], utc_ns
     """Returns whether the inference *stage* can reuse a stored value. An exact application cannot
     reuse detections that a score head has changed."""
     key = stage.planned.id
+    if stage.crops and values.has_value(key + BY_BOX, frame, utc_ns):
+        return True
     if not stage.planned.exact or stage.planned.kind != "detect":
         return values.has_value(key, frame, utc_ns)
     stored = values.value(key, frame, utc_ns, stage.stored_count(1))

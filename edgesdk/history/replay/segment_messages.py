@@ -62,6 +62,7 @@ class FillRequest(msgspec.Struct, frozen=True):
         lead: The number of rows that only warm up gates.
         stored: The values that the caller already has. New ones must be consistent with them.
         heads: The camera's score heads, as JSON.
+        by_box: Whether the caller reads the values of crops by their boxes. Release 0.11 does not.
     """
 
     app: str
@@ -73,6 +74,7 @@ class FillRequest(msgspec.Struct, frozen=True):
     apps: Annotated[list[SharedApplication], msgspec.Meta(max_length=64)] = []
     stored: list[FilledValue] = []
     heads: bytes = b"{}"
+    by_box: bool = False
 
 
 class FillAnswer(msgspec.Struct, frozen=True):

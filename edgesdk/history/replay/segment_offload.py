@@ -60,6 +60,7 @@ class Helpers:
     rows this node has processed from the start. *operators* are the ids of all gates and inferences
     of *app*. A request has the paths of its files, which *ask* uploads.
     *open_values* returns a new reader of the camera's values, which knows its present update.
+    With *keeps_decoding*, this node still decodes the frames that a peer has processed.
 
     Attributes:
         frames_by_node: The frames that each peer has spared this node.
@@ -77,7 +78,9 @@ class Helpers:
         ask: Callable[[Any, Any], Any],
         local_progress: Callable[[], int],
         open_values: Callable[[], UpdatedValues] | None = None,
+        keeps_decoding: bool = False,
     ) -> None:
+        self._keeps_decoding = keeps_decoding
         self.frames_by_node = dict.fromkeys(nodes, 0)
         self.problems: dict[Any, str] = {}
         self._max_files = dict.fromkeys(nodes, 1)  # of each peer's next segment
@@ -145,7 +148,7 @@ class Helpers:
         with self._lock:
             ahead = completed[completed >= self._local_progress()]
             self.frames_by_node[node] += int(self._rows["decode"][ahead].sum())
-            self._rows["decode"][ahead] = False
+            self._rows["decode"][ahead] &= self._keeps_decoding
         return done_row
 
     def _store(self, answer: FillAnswer) -> None:
@@ -214,7 +217,14 @@ class Helpers:
         lead = segment.begin - segment.warm_up
         stored = self._stored_values(rows)
         request = FillRequest(
-            self._app, self._folder.name, self._operators, rows.tobytes(), lead, {}, stored=stored
+            self._app,
+            self._folder.name,
+            self._operators,
+            rows.tobytes(),
+            lead,
+            {},
+            stored=stored,
+            by_box=True,
         )
 
         body = msgspec.to_builtins(request, builtin_types=(bytes,))

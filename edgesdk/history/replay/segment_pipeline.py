@@ -38,6 +38,7 @@ from edgesdk.runtime.pipeline.operator_lifetimes import OperatorLifetimes
 from edgesdk.runtime.pipeline.score_heads import ScoreHeads, merge_heads
 from edgesdk.runtime.pipeline.services import Replay
 from edgesdk.runtime.pipeline.stages import Stage, StageClock, StageGraph
+from edgesdk.runtime.pipeline.stored_values import BY_BOX
 from edgesdk.runtime.shm_cleanup import shm_name
 from edgesdk.runtime.user_operators import UserOperatorRunner
 from edgesdk.support.records import Provenance
@@ -276,6 +277,8 @@ class _Collected(BlankHistory, Replay):
         numbers = [
             self._executions.setdefault(entry, len(self._executions)) for entry in provenance
         ]
+        if operator.endswith(BY_BOX) and not self._request.by_box:
+            operator, values = operator.removesuffix(BY_BOX), list(values[0].values())
         self._add(operator, info, pack_values(values), numbers)
 
     def keep_gate(self, camera: str, operator: str, info: FrameInfo, passed: bool) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import sqlite3
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.capture.recording.files import hour_folder
-from edgesdk.graph.frames import FrameView
+from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.history.store.values import (
     FrameKey,
     KeptValue,
@@ -27,8 +28,10 @@ from edgesdk.history.store.values import (
 from edgesdk.history.video.frames import decoded_rows
 from edgesdk.models.score_head import ScoreHead
 from edgesdk.runtime.models.rescoring import Rescoring, marked_provenance
-from edgesdk.runtime.pipeline.score_heads import AdaptedModel, ScoreHeads, head_digest
+from edgesdk.runtime.pipeline.score_heads import AdaptedModel, ScoreHeads, head_digest, is_rescored
 from edgesdk.runtime.pipeline.stages import Stage, StageGraph
+from edgesdk.runtime.pipeline.stored_values import BY_BOX, EXACT, box_names
+from edgesdk.values import Detections
 
 log = logging.getLogger(__name__)
 
@@ -116,6 +119,36 @@ class UpdatedValues(ValueReader):
         """Returns whether *operator* has a value only from the time of another update."""
         key = self.key_of(operator, frame, utc_ns)
         return key != operator and not self.has_value(key, frame, utc_ns)
+
+    def has_live_boxes(self, stage: Stage, frame: FrameKey, utc_ns: int) -> bool:
+        """Returns whether the crops of *stage* are sure to be those that the live run had."""
+        for planned in stage.box_sources:
+            if planned.kind != "detect":
+                continue
+            key = planned.id
+            provenance = self.provenance(key, frame, utc_ns)
+            if provenance is None or self.is_replayed(key, frame, utc_ns):
+                return False
+            if self.key_of(key, frame, utc_ns) != key:
+                return False
+            if planned.exact and (
+                is_rescored(provenance) or self.has_value(key + EXACT, frame, utc_ns)
+            ):
+                return False
+        return not stage.boxes_depend_on_state
+
+    def crop_values(
+        self, operator: str, info: FrameInfo, boxes: Detections, *, by_order: bool
+    ) -> StoredValue | None:
+        """Returns the value of *operator* for each of *boxes*; None if any is missing. Values that
+        were stored without their boxes count only *by_order*."""
+        frame, utc_ns = (info.incarnation, info.sequence), info.capture_utc_ns
+        if stored := self.value(operator + BY_BOX, frame, utc_ns, 1):
+            with suppress(LookupError, TypeError):
+                return stored._replace(values=[stored.values[0][name] for name in box_names(boxes)])
+        if by_order:
+            return self.value(self.key_of(operator, frame, utc_ns), frame, utc_ns, len(boxes))
+        return None
 
     def outdated(self, rows: NDArray[np.void]) -> NDArray[np.bool_]:
         """Returns for each of *rows* (SELECTED_ROW) whether any detections are outdated."""

@@ -84,6 +84,7 @@ _REPLAY_BATCH_SECONDS = 0.5
 _COLLECT_S = 1.0  # in which the queue cannot fill
 STORED_WITHIN_NS = 12 * SECOND
 """A running node has stored a frame's values within this time of its capture."""
+_VALUE = "SELECT executions, value FROM vals WHERE operator=? AND incarnation=? AND sequence=?"
 _FRAMES = """
 SELECT incarnation, sequence FROM vals UNION SELECT incarnation, sequence FROM gates
 """
@@ -283,7 +284,9 @@ def write_values(folder: Path, entries: Sequence[KeptValue], *, live: bool = Tru
 
 def _store(database: sqlite3.Connection, key: tuple[str, int, int], entry: KeptValue) -> bool:
     """Writes one entry; returns whether it was added. Raises WireError."""
-    from edgesdk.models.wire import pack_values  # it imports OpenCV, which a query does not need
+    # These import OpenCV, which a query does not need.
+    from edgesdk.models.wire import pack_values
+    from edgesdk.runtime.pipeline.stored_values import BY_BOX
 
     if entry.content is None:
         database.execute("DELETE FROM vals WHERE operator=? AND incarnation=? AND sequence=?", key)
@@ -301,8 +304,24 @@ def _store(database: sqlite3.Connection, key: tuple[str, int, int], entry: KeptV
     values, provenance = entry.content
     data = values if isinstance(values, bytes) else pack_values(values)
     numbers = ",".join(str(_execution_id(database, execution)) for execution in provenance)
+    if entry.operator.endswith(BY_BOX):
+        numbers, data = _with_stored_crops(database, key, numbers, data)
     database.execute("INSERT OR REPLACE INTO vals VALUES(?,?,?,?,?)", (*key, numbers, data))
     return True
+
+
+def _with_stored_crops(
+    database: sqlite3.Connection, key: tuple[str, int, int], numbers: str, data: bytes
+) -> tuple[str, bytes]:
+    """Adds the crops that the frame already has, which a run with the earlier boxes still needs."""
+    from edgesdk.models.wire import pack_values, unpack_values
+
+    if row := database.execute(_VALUE, key).fetchone():
+        with contextlib.suppress(WireError, TypeError):  # a damaged value is replaced
+            (stored,), (new,) = (unpack_values(part, expected=1) for part in (row[1], data))
+            all_numbers = dict.fromkeys(filter(None, f"{row[0]},{numbers}".split(",")))
+            return ",".join(all_numbers), pack_values([new | stored])
+    return numbers, data
 
 
 def _store_small_frame(database: sqlite3.Connection, info: FrameInfo) -> None:
@@ -502,11 +521,7 @@ class ValueReader:
         from edgesdk.models.wire import unpack_values
 
         folder = hour_folder(self._camera, utc_ns)
-        row = self._fetch_one(
-            folder,
-            "SELECT executions, value FROM vals WHERE operator=? AND incarnation=? AND sequence=?",
-            (operator, *frame),
-        )
+        row = self._fetch_one(folder, _VALUE, (operator, *frame))
         if row is None:
             return None
 

@@ -141,6 +141,13 @@ class Replay:
         """Returns the key of the frame's value of *operator* with the camera's present update."""
         return operator
 
+    def crop_values(
+        self, camera: str, operator: str, info: FrameInfo, stage: Stage, boxes: Detections
+    ) -> Any | None:
+        """Returns the stored ``values`` of *operator* for these *boxes* of *stage*, with their
+        ``provenance``; None if any must be computed."""
+        return None
+
     def camera_detections(self, camera: str, operator: str, info: FrameInfo) -> Detections | None:
         """Returns the list that the camera sent with the frame, if *operator* has stored it."""
         return None

@@ -59,6 +59,7 @@ class Stage:
         on_backbone: Whether it is an inference on the outputs of another one, its "backbone".
         crops: Whether it is an inference on one crop per detection, directly or by its backbone.
         boxes: For an inference on crops, the index of the stage that provides their boxes.
+        box_sources: For an inference on crops, the operators on which their boxes depend.
         options: For an inference, the thresholds with which its outputs are decoded.
         regions: Set for a detector that runs on regions of the frame.
         exact_twin: The stage of the same detector for applications with the opposite ``exact``, if
@@ -89,6 +90,7 @@ class Stage:
         self.on_backbone = backbone is not planned
         self.crops = backbone.role == "inference" and len(backbone.inputs) > 1
         self.boxes = backbone.inputs[-1] if backbone.inputs else -1
+        self.box_sources = _sources_of(plan, self.boxes) if self.crops else []
 
         has_step = planned.role not in ("source", "inference")
         starts_later = self.own and self.stateful
@@ -201,6 +203,11 @@ class Stage:
         return values if self.crops else values[0]
 
     @property
+    def boxes_depend_on_state(self) -> bool:
+        """Returns whether a run that begins at another frame may have other crops."""
+        return any(planned.role == "stateful" for planned in self.box_sources)
+
+    @property
     def where(self) -> str:
         """Returns the operator's name and source location, for messages."""
         return f"{self.planned.name} ({self.planned.location})"
@@ -211,6 +218,14 @@ def _backbone_of(plan: ExecutionPlan, planned: PlannedOperator) -> PlannedOperat
     while planned.role == "inference" and plan.operators[planned.inputs[0]].role == "inference":
         planned = plan.operators[planned.inputs[0]]
     return planned
+
+
+def _sources_of(plan: ExecutionPlan, index: int) -> list[PlannedOperator]:
+    """Returns the operator *index* with its inputs, direct or not."""
+    indices = [index]
+    for known in indices:
+        indices += {*plan.operators[known].inputs} - {*indices}
+    return [plan.operators[known] for known in indices]
 
 
 def _tracker_before(plan: ExecutionPlan, planned: PlannedOperator) -> int:

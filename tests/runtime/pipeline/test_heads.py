@@ -79,12 +79,13 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def has(folder: Path, name: str) -> edge.Application[Any]:
+def has(folder: Path, name: str, detector: str = "") -> edge.Application[Any]:
     card = str(folder / f"{name}.toml")
 
     @edge.app(name=name, deadline="60s")
     def has(camera: edge.Camera) -> object:
-        return camera.classify(card, top=2)
+        images = camera.detect(detector, score=0.5).track() if detector else camera
+        return images.classify(card, top=2)
 
     return has
 
@@ -141,9 +142,11 @@ def test_heads_look_at_crops_too_and_share_them(folder: Path, cards: Cards) -> N
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("on_crops", [False, True])
 def test_recordings_are_answered_from_the_stored_outputs_of_heads(
-    folder: Path, tmp_path: Path
+    folder: Path, tmp_path: Path, cards: Cards, on_crops: bool
 ) -> None:
+    detector = cards.cells if on_crops else ""
     film = tmp_path / "film.mp4"
     with av.open(str(film), "w") as output:
         stream = output.add_stream("libx264", rate=10, options={"g": "10", "preset": "veryfast"})
@@ -157,13 +160,18 @@ def test_recordings_are_answered_from_the_stored_outputs_of_heads(
     history = LiveHistory(tmp_path / "past", {"yard": NEVER}, NEVER, 0)
     live: list[dict[str, Any]] = []
     cameras = {"yard": f"{film}?pace=fast"}
-    with Node([has(folder, "helmet")], cameras, history=history, on_result=live.append) as node:
+    with Node(
+        [has(folder, "helmet", detector)], cameras, history=history, on_result=live.append
+    ) as node:
         assert node.wait(PATIENCE)
 
     def ask(name: str) -> tuple[list[Any], dict[str, int]]:
         out = tmp_path / f"{name}.jsonl"
         archive = Archive(tmp_path / "past")
-        with replay_node(archive, [has(folder, name)], [], 0, NEVER, out=out) as past, past:
+        with (
+            replay_node(archive, [has(folder, name, detector)], [], 0, NEVER, out=out) as past,
+            past,
+        ):
             assert past.wait(PATIENCE)
         return records_of(out), past.summary().inferences
 
@@ -172,7 +180,9 @@ def test_recordings_are_answered_from_the_stored_outputs_of_heads(
     assert [r["outputs"] for r in past] == [r["outputs"] for r in live]
     assert [r["provenance"] for r in past] == [r["provenance"] for r in live]
     # Another head needs the features, which are too many to be kept.
-    assert ask("vest")[1] == {"backbone": FRAMES, "vest": FRAMES}
+    count = node.summary().inferences["helmet"]
+    assert count
+    assert ask("vest")[1] == {"backbone": count, "vest": count}
 
 
 @pytest.mark.parametrize(

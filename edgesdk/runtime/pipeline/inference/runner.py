@@ -230,7 +230,7 @@ class InferenceRunner:
             return []
 
         value_count = stage.stored_count(len(images))
-        stored = self._stored.find(task.info, stage, inference.executing_stage, value_count)
+        stored = self._stored.find(task, stage, inference.executing_stage, value_count)
         if stored is not None:
             inference.reused_provenance = stored.provenance
             return _stage_value(inference, stored.values)
@@ -493,7 +493,7 @@ class InferenceRunner:
         if stage.planned.better_models:
             self._note_source(inference, attempt, get_provenance())
         stored_values = values[:1] if stage.planned.implies_regions else values
-        self._stored.keep(task.info, stage, executing_stage, stored_values, get_provenance)
+        self._stored.keep(task, stage, executing_stage, stored_values, get_provenance)
         return _stage_value(inference, values)
 
     def _note_source(
