@@ -50,7 +50,7 @@ def heat_of(results: ResultColumns) -> Histograms | None:
     parts = []
     for label, (sightings, rows) in fullest.items():
         frame = sightings.frame[rows]
-        left, _, right, bottom = np.nan_to_num(sightings.box[rows]).T
+        left, _, right, bottom = np.nan_to_num(sightings.box.take(rows, axis=0), copy=False).T
         column = _cell((left + right) / 2, results.width[frame], COLUMNS)
         cells = _cell(bottom, results.height[frame], ROWS) * COLUMNS + column
         slots = results.utc_us[frame] // SLOT_US % SLOTS_PER_DAY

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from functools import cache
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any
 
@@ -35,6 +35,7 @@ from edgesdk.history.store import column_types
 from edgesdk.history.store.column_types import BUILT_IN, ColumnType, ListType, StructType, sql_name
 
 _FRAME_COLUMNS = ("incarnation", "sequence", "width", "height")
+_FRAME_SQL = ("epoch_us(time)", *(f"coalesce({name}, 0)" for name in _FRAME_COLUMNS))
 _ADDED_FIELDS = frozenset({"crossings"})  # absent from files of releases up to 0.4
 # Files of releases up to 0.3 do not record the kind of a column.
 _KIND_OF_FIELDS = {
@@ -78,10 +79,6 @@ class PackedResults:
                     sql_name(name), zone_type, column_types.JSON
                 )
 
-        other_fields = self._other_fields()
-        self._trackers = other_fields.get("trackers", "NULL")
-        self._is_unreliable = f"{other_fields.get('counts_unreliable', 'NULL')} IS NOT NULL"
-
         self._detections = self._columns_of_kinds(["detections"])
         self._counts = self._columns_of_kinds(kinds_counting("tracks"))
         self._lines = self._columns_of_kinds(kinds_counting("line"))
@@ -93,6 +90,15 @@ class PackedResults:
             if name not in regular and _may_hold_events(column_type)
         ]
 
+    @property
+    def _trackers(self) -> str:
+        return self._other_fields.get("trackers", "NULL")
+
+    @property
+    def _is_unreliable(self) -> str:
+        return f"{self._other_fields.get('counts_unreliable', 'NULL')} IS NOT NULL"
+
+    @cached_property
     def _other_fields(self) -> dict[str, str]:
         """Returns the SQL for each field of a record that has no column of its own."""
         expressions = {}
@@ -137,12 +143,7 @@ class PackedResults:
             return columns_of(self.results())
 
         frame_columns, line_columns, has_outputs = self._numbers()
-        rows = np.flatnonzero(has_outputs)
-        utc_us = frame_columns[0]
-        row_of_frame = rows[np.argsort(utc_us[rows], kind="stable")]
-        frame_of = np.zeros(len(has_outputs), np.int64)  # by row
-        frame_of[row_of_frame] = np.arange(len(row_of_frame))
-
+        row_of_frame, frame_of = _frame_order(frame_columns[0], has_outputs)
         table = [column[row_of_frame].astype(np.int64) for column in frame_columns]
         lines = {}
         for index, name in enumerate(self._lines):
@@ -155,6 +156,31 @@ class PackedResults:
         reports = self._reports(frame_of)
         return with_visits((*table, tracks, lines, mentions, totals, unreliable_frames, reports))
 
+    def track_columns(self) -> ResultColumns:
+        """Returns only the frames and tracks of :meth:`columns`, in a tenth of its time."""
+        if self._irregular:
+            return columns_of(self.results())
+
+        *frame_columns, has_outputs = self._arrays(*_FRAME_SQL, self._has_outputs())
+        row_of_frame, frame_of = _frame_order(frame_columns[0], has_outputs)
+        table = [column[row_of_frame].astype(np.int64) for column in frame_columns]
+        zeros = np.zeros_like(row_of_frame)
+        tracks = {self._names[name]: self._sightings(name, frame_of) for name in self._detections}
+        return with_visits((*table, zeros, zeros, tracks, {}, []))
+
+    def _has_outputs(self) -> str:
+        """Returns the SQL for whether a row has any output."""
+        tests = ["false"]
+        for name, column_type in self._types.items():
+            value = sql_name(name)
+            if isinstance(column_type, StructType) and column_type.kind:
+                # A counter always has this number, which spares DuckDB reading its lists.
+                value += next(
+                    (f'."{key}"' for key in ("in", "now") if key in column_type.fields), ""
+                )
+            tests.append(f"{value} IS NOT NULL")
+        return " OR ".join(tests)
+
     def _numbers(self) -> tuple[list[Column], list[Column], Column]:
         """Returns, by row of the file: the first fields of ResultColumns, ``in`` and ``out`` of
         each line, and whether the row has outputs."""
@@ -163,15 +189,13 @@ class PackedResults:
         for name in self._lines:
             lines += [f'coalesce({sql_name(name)}."{field}", 0)' for field in ("in", "out")]
         lengths = [f"len({sql_name(name)}.items)" for name in self._detections]
-        present = [f"{sql_name(name)} IS NOT NULL" for name in self._types]
 
         *columns, has_outputs = self._arrays(
-            "epoch_us(time)",
-            *(f"coalesce({name}, 0)" for name in _FRAME_COLUMNS),
+            *_FRAME_SQL,
             f"greatest({', '.join(['0', *lengths])})",
             " + ".join(["0", *totals, *lines]),
             *lines,
-            " OR ".join(["false", *present]),
+            self._has_outputs(),
         )
         return columns[:FRAME_FIELD_COUNT], columns[FRAME_FIELD_COUNT:], has_outputs
 
@@ -226,7 +250,7 @@ class PackedResults:
 
     def _sightings(self, output: str, frame_of: Column) -> Sightings:
         items = f"SELECT file_row_number AS row, unnest({sql_name(output)}.items) AS item"
-        corners = ", ".join(f"coalesce(item.box[{index}], 0)" for index in range(1, 5))
+        corners = ", ".join(f"item.box[{index}]" for index in range(1, 5))
         tracked_items = f"({items} FROM {self._source}) WHERE item.track_id IS NOT NULL"
         arrays = self._run(
             f"SELECT row, item.track_id, coalesce(item.label, ''), coalesce(item.score, 0), "
@@ -235,12 +259,12 @@ class PackedResults:
 
         rows, track, label, score, *box = arrays.fetchnumpy().values()
         order = np.argsort(frame_of[rows], kind="stable")
-        codes: dict[str, int] = {}
-        label_codes = np.array(
-            [codes.setdefault(name, len(codes)) for name in label.tolist()], np.int64
-        )
-        columns = frame_of[rows], track, label_codes, score, np.stack(box, axis=1)
-        ordered_columns = [np.asarray(column)[order] for column in columns]
+        labels = label.tolist()
+        codes = {name: code for code, name in enumerate(dict.fromkeys(labels))}
+        label_codes = np.fromiter(map(codes.__getitem__, labels), np.int64, len(labels))
+        boxes = np.stack([np.ma.filled(corner, 0) for corner in box], axis=1)
+        columns = frame_of[rows], track, label_codes, score, boxes
+        ordered_columns = [np.asarray(column).take(order, axis=0) for column in columns]
 
         identities = None
         if _includes(self._types[output], _IDENTIFIED):
@@ -271,6 +295,15 @@ class PackedResults:
             return database.execute(sql)
         except duckdb.Error as error:
             raise _read_error(self._file, error) from None
+
+
+def _frame_order(utc_us: Column, has_outputs: Column) -> tuple[Column, Column]:
+    """Returns the row of each frame, and the frame of each row. Frames are ordered by time."""
+    rows = np.flatnonzero(has_outputs)
+    row_of_frame = rows[np.argsort(utc_us[rows], kind="stable")]
+    frame_of = np.zeros(len(has_outputs), np.int64)
+    frame_of[row_of_frame] = np.arange(len(row_of_frame))
+    return row_of_frame, frame_of
 
 
 def _read_error(file: Path, error: Exception) -> HistoryError | OutOfMemory:

@@ -28,6 +28,8 @@ T = TypeVar("T")
 _Number = Annotated[int, msgspec.Meta(ge=-(1 << 62), le=1 << 62)]
 Totals = dict[tuple[str, CounterKind], Column]
 _TIMEOUT_S = 60.0
+# glibc would otherwise return each hour's arrays to the kernel, and fault them in for the next.
+_KEEP_HEAP = {"MALLOC_TOP_PAD_": str(16 << 20)}
 FRAME_FIELD_COUNT = 7  # the first fields of ResultColumns, which have one number per frame
 ZONE_KINDS = kinds_counting("zone")
 _COUNTED_ZONE = "zone_count"
@@ -264,7 +266,7 @@ def ask_reader(function: str, request: object, reply_type: type[T]) -> T:
     """Calls *function* in a :class:`~edgesdk.support.child.Child`, with JSON. Raises
     HistoryError."""
     try:
-        reply = Child(function).call(msgspec.json.encode(request), _TIMEOUT_S)
+        reply = Child(function, _KEEP_HEAP).call(msgspec.json.encode(request), _TIMEOUT_S)
     except ChildTimeout:
         raise HistoryError("reading the stored results timed out after a minute") from None
     except (ChildFailure, OSError) as error:
