@@ -10,10 +10,10 @@ from contextlib import ExitStack, suppress
 
 import msgspec
 
+from edgesdk.history.events.cache_parts import read_part
+
 READ_IN_CHILD = f"{__name__}:_read_in_child"
 """Takes folders, a file's name and its tag, and returns the list of their current caches."""
-
-_MAX_BYTES = 64 << 20
 
 
 class DayState(msgspec.Struct, frozen=True):
@@ -47,10 +47,13 @@ def modification_times(folder: str) -> dict[str, int]:
 
 
 def current_cache(folder: str, name: str, tag: bytes) -> bytes:
-    """Returns the JSON after *tag* in the file *name* of a day; null unless it is current."""
-    with suppress(OSError, msgspec.DecodeError), open(f"{folder}/{name}", "rb") as stream:
-        if stream.read(len(tag)) == tag and os.fstat(stream.fileno()).st_size <= _MAX_BYTES:
-            data = stream.read()
+    """Returns the JSON after *tag* in the file *name* of a day; null if damaged or outdated."""
+    with (
+        suppress(OSError, ValueError, msgspec.DecodeError),
+        open(f"{folder}/{name}", "rb") as stream,
+    ):
+        if stream.read(len(tag)) == tag:
+            data = read_part(stream)
             if _STATE_DECODER.decode(data).is_current(folder):
                 return data
     return b"null"

@@ -40,14 +40,15 @@ from edgesdk.history.counts.logs import (
 )
 from edgesdk.history.counts.repeats import combined
 from edgesdk.history.events.cache import ResultFiles, result_files
+from edgesdk.history.events.cache_parts import framed
 from edgesdk.history.events.result_columns import ask_reader
-from edgesdk.history.store.hour_files import COUNTS_FILE, COUNTS_TAG, is_counts_file
+from edgesdk.history.store.hour_files import COUNTS_FILE, COUNTS_TAG, is_cache_file
 from edgesdk.history.store.hour_folders import day_start_ns, hours_of
 from edgesdk.history.store.marks import read_mark
 from edgesdk.support.files import write_atomically
 from edgesdk.support.time_units import DAY, HOUR, MICROSECOND
 
-_TAG = COUNTS_TAG + b"2\n"
+_TAG = COUNTS_TAG + b"3\n"
 _MAX_DAYS_IN_PROCESS = 400
 _DAYS_PER_CHILD = 8000
 
@@ -202,14 +203,21 @@ def _decoded(data: bytes | msgspec.Raw) -> DayCounts | None:
     return None
 
 
+def is_day_cached(folder: str) -> bool:
+    """Returns whether a day's *folder* has a cache of this version, which may be outdated."""
+    with suppress(OSError), open(f"{folder}/{COUNTS_FILE}", "rb", buffering=0) as stream:
+        return stream.read(len(_TAG)) == _TAG
+    return False
+
+
 def save_day(folder: str, day: DayCounts) -> bool:
     """Writes the cache of a day's *folder*, unless it is outdated. Returns whether it did."""
     file = Path(folder, COUNTS_FILE)
-    is_foreign = os.path.lexists(file) and not is_counts_file(file)
+    is_foreign = os.path.lexists(file) and not is_cache_file(file, COUNTS_TAG)
     if is_foreign or not day.hours or not day.is_current(folder):
         return False
     try:
-        write_atomically(file, _TAG + msgspec.json.encode(day))
+        write_atomically(file, _TAG + framed(msgspec.json.encode(day)))
     except OSError:  # on a full or read-only disk, the day is read again when it is needed
         return False
     return True

@@ -132,7 +132,7 @@ def _packed(cells: Cells) -> Histograms:
 
 
 def _unpacked(histograms: Histograms) -> tuple[Column, Column]:
-    """Returns the keys and the counts; none of a damaged cache or of a peer's invalid answer."""
+    """Returns the keys and the counts; none of a peer's invalid answer."""
     try:
         data = zlib.decompressobj().decompress(histograms.cells, _MAX_BYTES)
         differences, counts = np.frombuffer(data, _STORED).reshape(2, -1).astype(np.int64)

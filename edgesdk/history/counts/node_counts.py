@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -32,6 +31,7 @@ from edgesdk.history.counts.logs import (
 )
 from edgesdk.history.counts.silences import CounterName
 from edgesdk.history.events.cache import ResultFiles
+from edgesdk.history.events.memory import Memory
 from edgesdk.history.events.summary import Column, CounterKind
 from edgesdk.history.places.report import PlaceReport
 from edgesdk.history.store.hour_folders import days_of, hours_of
@@ -165,8 +165,7 @@ class CountReader:
         self._index = index
         self._access = access
         self._plan = plan
-        self._lock = threading.Lock()
-        self._unsaved: dict[str, DayCounts] = {}
+        self._unsaved: Memory[str, DayCounts] = Memory(_DAYS_IN_MEMORY)
 
     def read(self, request: CountRequest, caller: str | None, seconds: float) -> NodeCounts:
         """Returns the counts, and spends about *seconds* on those that are not cached.
@@ -276,14 +275,16 @@ class CountReader:
             day = cached[folder]
             if day is not None and day.source != source:  # another node has adopted the folder
                 day = None
+            if day is not None:
+                self._unsaved.put(folder, None)
             with suppress(_OutOfTime):
                 day = day or self._day(camera, day_us * MICROSECOND, folder, deadline_s)
             yield day_us, day
 
     def _day(self, camera: str, day_ns: int, folder: str, deadline_s: float) -> DayCounts:
-        key = f"{folder} {source_of(self._archive.root / camera)}"
-        day = self._unsaved.get(key)
-        if day is not None and day.is_current(folder):
+        source = source_of(self._archive.root / camera)
+        day = self._unsaved.get(folder)
+        if day is not None and day.source == source and day.is_current(folder):
             return day
 
         def read_hour(files: ResultFiles) -> tuple[Mapping[str, SlotCounts], str]:
@@ -294,16 +295,9 @@ class CountReader:
 
         day = count_day(folder, read_hour, self._index.counter_logs)
         may_save = day_ns + DAY < time.time_ns() and self._access.owns(camera)
-        if not (may_save and save_day(folder, day)):
-            self._remember(key, day)
+        is_saved = may_save and save_day(folder, day)
+        self._unsaved.put(folder, day if not is_saved and day.is_current(folder) else None)
         return day
-
-    def _remember(self, key: str, day: DayCounts) -> None:
-        with self._lock:
-            self._unsaved.pop(key, None)
-            self._unsaved[key] = day
-            if len(self._unsaved) > _DAYS_IN_MEMORY:
-                del self._unsaved[next(iter(self._unsaved))]
 
 
 def _first_hours(camera_folder: str) -> Iterator[tuple[int, str]]:

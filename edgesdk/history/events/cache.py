@@ -1,7 +1,8 @@
 """Caches the events of each application and hour in ``APPLICATION.events``, beside its results.
 
 A cache names the result files that it was made from, and is ignored once they change. It can be
-deleted at any time. Its first two lines, a tag and a header, suffice to skip an hour in a search.
+deleted at any time. After a tag it has three parts: a header, which suffices to skip an hour in a
+search, the heat, and the compressed events.
 """
 
 from __future__ import annotations
@@ -20,11 +21,12 @@ from msgspec.structs import replace
 from edgesdk.errors import HistoryError
 from edgesdk.history.counts.histograms import Histograms
 from edgesdk.history.counts.logs import CounterLog, SlotCounts, counter_logs, in_slots, joined_logs
+from edgesdk.history.events.cache_parts import framed, read_part
 from edgesdk.history.events.heat import heat_of, joined_heat
 from edgesdk.history.events.levels import joined_levels, zone_levels
 from edgesdk.history.events.result_columns import ask_reader, columns_of, decode_lines
 from edgesdk.history.events.summary import EventSummary, ResultColumns, highest, joined, summarise
-from edgesdk.history.store.hour_files import EVENTS_SUFFIX, EVENTS_TAG
+from edgesdk.history.store.hour_files import EVENTS_SUFFIX, EVENTS_TAG, is_cache_file
 from edgesdk.history.store.hour_folders import results_of, until_changed
 from edgesdk.support.files import write_atomically
 from edgesdk.support.locks import locked_folder
@@ -32,9 +34,8 @@ from edgesdk.support.locks import locked_folder
 OUTLINE_PEAK_US = 300_000_000
 """The resolution of the object counts in a header."""
 
-_TAG = EVENTS_TAG + b"3\n"
+_TAG = EVENTS_TAG + b"4\n"
 _CHUNK_BYTES = 2 << 20  # a chunk holds the GIL for milliseconds only
-_PART_BYTES = 64 << 20  # the limit for each of a cache's header, summary and logs
 _MAX_ERROR_LENGTH = 500
 _UNREADABLE = OSError, ValueError, msgspec.DecodeError
 
@@ -61,8 +62,8 @@ class CacheHeader(msgspec.Struct, frozen=True):
     *read* counts the bytes of JSON lines that are included. The last of those lines begins at
     *last_line* and has the CRC-32 *check*. *outline* has only the tracks that may continue in
     another hour, and coarse peaks. *error* is why the results could not be read. *counts* has
-    those of each line and zone. If it *has_heat*, that is the file's next line; the caches of
-    releases up to 0.10 lack it.
+    those of each line and zone. A cache with *only_heat* was made for a heat map, and is missing
+    for all other purposes.
     """
 
     packed: tuple[tuple[str, int, int], ...] = ()
@@ -77,7 +78,7 @@ class CacheHeader(msgspec.Struct, frozen=True):
     error: str = ""
     counts: dict[str, SlotCounts] = {}
     top_speed: float = 0.0
-    has_heat: bool = False
+    only_heat: bool = False
 
 
 class CachedEvents(NamedTuple):
@@ -91,8 +92,7 @@ class CachedEvents(NamedTuple):
 
 _HEADER = msgspec.json.Decoder(CacheHeader)
 _HEAT: msgspec.json.Decoder[Histograms | None] = msgspec.json.Decoder(Histograms | None)
-_SUMMARY = msgspec.json.Decoder(EventSummary)
-_LOGS = msgspec.json.Decoder(dict[str, CounterLog])
+_EVENTS = msgspec.json.Decoder(tuple[EventSummary, dict[str, CounterLog]])
 
 
 _remembered_results = until_changed(results_of)
@@ -123,7 +123,8 @@ def result_files(folder: str, *, is_overview: bool = False) -> list[ResultFiles]
 def read_header(files: ResultFiles) -> CacheHeader | None:
     """Returns the header of the cache of *files*; None if it is missing or damaged."""
     with suppress(*_UNREADABLE), open(files.path(EVENTS_SUFFIX), "rb") as stream:
-        return _header_in(stream)
+        header = _header_in(stream)
+        return None if header.only_heat else header
     return None
 
 
@@ -131,26 +132,33 @@ def read_cache(files: ResultFiles, *, only_heat: bool = False) -> CachedEvents |
     """Returns the cache of *files*; None if it is missing, damaged or outdated. With *only_heat*,
     it has no summary and no logs."""
     with suppress(*_UNREADABLE), open(files.path(EVENTS_SUFFIX), "rb") as stream:
-        header = _header_in(stream)
-        if header is not None and applies_to(header, files):
-            heat = _HEAT.decode(stream.readline(_PART_BYTES)) if header.has_heat else None
-            if only_heat:
-                return CachedEvents(header, heat=heat)
-            summary = _SUMMARY.decode(stream.readline(_PART_BYTES))
-            return CachedEvents(header, summary, _LOGS.decode(stream.read(_PART_BYTES)), heat)
+        return decode_cache(stream, files, only_heat=only_heat)
     return None
 
 
-def completed(files: ResultFiles) -> CachedEvents:
-    """Returns the :func:`updated` cache of *files*, which is made anew if it lacks its heat."""
-    cached = read_cache(files)
-    return updated(files, cached if cached and cached.header.has_heat else None)
-
-
-def _header_in(stream: BinaryIO) -> CacheHeader | None:
-    if stream.read(len(_TAG)) != _TAG:
+def decode_cache(
+    stream: BinaryIO, files: ResultFiles, *, only_heat: bool = False
+) -> CachedEvents | None:
+    """Reads what :func:`encode_cache` made; None if it is outdated. Raises ValueError."""
+    header = _header_in(stream)
+    if not applies_to(header, files) or (header.only_heat and not only_heat):
         return None
-    return _HEADER.decode(stream.readline(_PART_BYTES))
+    heat = _HEAT.decode(read_part(stream))
+    if only_heat:
+        return CachedEvents(header, heat=heat)
+    return CachedEvents(header, *_EVENTS.decode(zlib.decompress(read_part(stream))), heat)
+
+
+def encode_cache(cached: CachedEvents) -> bytes:
+    events = zlib.compress(msgspec.json.encode((cached.summary, cached.logs)))
+    parts = msgspec.json.encode(cached.header), msgspec.json.encode(cached.heat), events
+    return _TAG + b"".join(map(framed, parts))
+
+
+def _header_in(stream: BinaryIO) -> CacheHeader:
+    if stream.read(len(_TAG)) != _TAG:
+        raise ValueError("the cache has another version")
+    return _HEADER.decode(read_part(stream))
 
 
 def applies_to(header: CacheHeader, files: ResultFiles) -> bool:
@@ -179,37 +187,49 @@ def updated(files: ResultFiles, cached: CachedEvents | None) -> CachedEvents:
     return _with_updated_header(cached)
 
 
-def summarise_apart(files: Sequence[ResultFiles], seconds: float) -> list[CachedEvents]:
+def summarise_apart(
+    files: Sequence[ResultFiles], seconds: float, *, only_heat: bool = False
+) -> list[CachedEvents | None]:
     """Returns the events of as many of *files* as a subprocess can read in about *seconds*; at
-    least of the first. DuckDB's memory then does not affect the node. Raises HistoryError."""
-    return ask_reader(f"{__name__}:_summarise_in_child", (list(files), seconds), list[CachedEvents])
+    least of the first. DuckDB's memory then does not affect the node. Deleted results get None.
+
+    With *only_heat*, the events of packed hours are left out. Raises HistoryError.
+    """
+    request = list(files), seconds, only_heat
+    return ask_reader(f"{__name__}:_summarise_in_child", request, list[CachedEvents | None])
 
 
 def _summarise_in_child(request: bytes) -> bytes:
-    batch, seconds = msgspec.json.decode(request, type=tuple[list[ResultFiles], float])
-    summaries: list[CachedEvents] = []
+    batch, seconds, only_heat = msgspec.json.decode(
+        request, type=tuple[list[ResultFiles], float, bool]
+    )
+    summaries: list[CachedEvents | None] = []
     deadline_s = time.monotonic() + seconds
 
     for files in batch:
         if summaries and time.monotonic() > deadline_s:
             break
         try:
-            summaries.append(_completed_even_if_packed(files))
-        except FileNotFoundError:  # deleted meanwhile
-            summaries.append(CachedEvents())
+            cached = read_cache(files)
+            if only_heat and cached is None and not files.lines:
+                summaries.append(_with_updated_header(_of_packed(files, only_heat=True)))
+            else:
+                summaries.append(_updated_even_if_packed(files, cached))
+        except FileNotFoundError:
+            summaries.append(None)
         except OSError as error:
             raise HistoryError(str(error)) from None
     return msgspec.json.encode(summaries)
 
 
-def _completed_even_if_packed(files: ResultFiles) -> CachedEvents:
+def _updated_even_if_packed(files: ResultFiles, cached: CachedEvents | None) -> CachedEvents:
     """A node packs its old hours when it starts, which is also when their pages are first read."""
     try:
-        return completed(files)
+        return updated(files, cached)
     except FileNotFoundError:
         for current in result_files(files.folder):
             if current.app == files.app:
-                return completed(current)
+                return updated(current, read_cache(current))
         raise
 
 
@@ -259,26 +279,24 @@ def _summarised(header: CacheHeader, columns: ResultColumns) -> CachedEvents:
     return CachedEvents(header, summary, counter_logs(columns, summary), heat_of(columns))
 
 
-def save_cache(files: ResultFiles, cached: CachedEvents) -> None:
-    """Writes the cache of *files*, unless results were deleted meanwhile. Raises OSError."""
+def save_cache(files: ResultFiles, cached: CachedEvents) -> bool:
+    """Writes the cache of *files*, unless results were deleted meanwhile. Returns whether it did.
+    Raises OSError."""
     file = Path(files.path(EVENTS_SUFFIX))
+    data = encode_cache(cached)
     with locked_folder(file.parent):
         files_by_app = {current.app: current for current in result_files(files.folder)}
         current_files = files_by_app.get(files.app)
         if current_files is None or not applies_to(cached.header, current_files):
-            return
-        if file.is_symlink():
-            return
-        with suppress(FileNotFoundError), file.open("rb") as stream:
-            if not EVENTS_TAG.startswith(stream.read(len(EVENTS_TAG))):
-                return  # a file of the user
-        heat = [cached.heat] if cached.header.has_heat else []
-        parts = [cached.header, *heat, cached.summary, cached.logs]
-        write_atomically(file, _TAG + b"\n".join(map(msgspec.json.encode, parts)))
+            return False
+        if os.path.lexists(file) and not is_cache_file(file, EVENTS_TAG):
+            return False  # a file of the user
+        write_atomically(file, data)
+    return True
 
 
-def _of_packed(files: ResultFiles) -> CachedEvents:
-    header = CacheHeader(files.packed, has_heat=True)
+def _of_packed(files: ResultFiles, *, only_heat: bool = False) -> CachedEvents:
+    header = CacheHeader(files.packed)
     if not files.packed:
         return CachedEvents(header)
 
@@ -286,6 +304,9 @@ def _of_packed(files: ResultFiles) -> CachedEvents:
 
     try:
         packed = [PackedResults(Path(files.folder, name)) for name, *_ in files.packed]
+        if len(packed) == 1 and only_heat:
+            heat = heat_of(packed[0].track_columns())
+            return CachedEvents(replace(header, only_heat=True), heat=heat)
         if len(packed) == 1:
             return _summarised(header, packed[0].columns())
         results = (result for packed_file in packed for result in packed_file.results())

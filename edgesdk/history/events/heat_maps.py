@@ -27,9 +27,9 @@ from edgesdk.history.events.summary import Column
 from edgesdk.history.store.archive import Archive
 from edgesdk.support.time_units import MICROSECOND
 
-_READING_S = 2.0  # for results without a cache; the next request goes on from there
+_READING_S = 4.0  # for results without a cache; the next request goes on from there
 _UNCACHED_S = 20.0  # the same if no cache can be written, so that no request can go on
-_BATCH_FILES = 64
+_BATCH_FILES = 1000
 
 
 class HeatMap(msgspec.Struct, kw_only=True):
@@ -91,9 +91,12 @@ def _heat_of_each(
     *heat_map* what is missing."""
 
     def with_heat(
-        all_files: Iterable[ResultFiles], caches: Iterable[CachedEvents]
+        all_files: Iterable[ResultFiles], caches: Iterable[CachedEvents | None]
     ) -> Iterator[tuple[ResultFiles, Histograms]]:
         for files, cached in zip(all_files, caches, strict=False):
+            if cached is None:  # results were deleted since they were listed
+                heat_map.complete = False
+                continue
             if cached.header.error and not heat_map.notes:
                 heat_map.notes.append(cached.header.error)
             if cached.heat is not None:
@@ -103,7 +106,7 @@ def _heat_of_each(
     for of_hour in by_hour:
         caches = [read_cache(files, only_heat=True) for files in of_hour]
         if all(map(_is_current, of_hour, caches)):
-            yield from with_heat(of_hour, filter(None, caches))
+            yield from with_heat(of_hour, caches)
         else:
             uncached += of_hour
 
@@ -117,20 +120,17 @@ def _heat_of_each(
                 heat_map.notes.append("older hours are missing, as no cache can be written")
             return
 
-        summaries = summarise_apart(uncached[:_BATCH_FILES], _READING_S)
-        if not all(cached.header.has_heat for cached in summaries):
-            heat_map.complete = False  # results were deleted since they were listed
+        summaries = summarise_apart(uncached[:_BATCH_FILES], _READING_S, only_heat=True)
         for files, cached in zip(uncached, summaries, strict=False):
             with suppress(OSError):
-                if may_write:
-                    save_cache(files, cached)
-                    has_progress = True
+                if may_write and cached is not None:
+                    has_progress |= save_cache(files, cached)
         yield from with_heat(uncached, summaries)
         del uncached[: len(summaries)]
 
 
 def _is_current(files: ResultFiles, cached: CachedEvents | None) -> bool:
-    return cached is not None and cached.header.has_heat and cached.header.read >= files.lines
+    return cached is not None and cached.header.read >= files.lines
 
 
 def summed_heat_maps(parts: Sequence[HeatMap]) -> HeatMap:

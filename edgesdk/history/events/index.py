@@ -2,7 +2,8 @@
 
 Each application has :class:`ResultFiles` for each hour, and a cache of their events. The cache's
 *header* is small, and holds the *outline*: the tracks that may continue in a neighbouring hour.
-A search reads the headers first, and all events only of the hours that can match.
+A search reads the headers first, and all events only of the hours that can match. It needs only a
+header's *overview*, without outline and counts, to skip an hour.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
+from io import BytesIO
 from itertools import islice
 from typing import Annotated, Literal, NamedTuple
 
@@ -27,6 +29,8 @@ from edgesdk.history.events.cache import (
     CacheHeader,
     ResultFiles,
     applies_to,
+    decode_cache,
+    encode_cache,
     read_cache,
     read_header,
     result_files,
@@ -35,6 +39,7 @@ from edgesdk.history.events.cache import (
     updated,
 )
 from edgesdk.history.events.crossing_tracks import CrossingTracks
+from edgesdk.history.events.memory import Memory
 from edgesdk.history.events.recent_results import events_since, may_mention, newest_us
 from edgesdk.history.events.summary import (
     HIDDEN_US,
@@ -45,6 +50,7 @@ from edgesdk.history.events.summary import (
     longest_stays,
 )
 from edgesdk.history.store.archive import Archive
+from edgesdk.history.store.hour_files import EVENTS_SUFFIX
 from edgesdk.support.time_units import MICROSECOND
 
 LATEST_US = 1 << 52
@@ -64,8 +70,11 @@ _BACKLOG_BYTES = 4 << 20
 _RECENT_SPAN_US = 40_000_000
 _LONGER_RECENT_SPAN_US = 300_000_000
 _SCAN_FRACTION = 64  # above this fraction of the inline limit, scanning for a label pays
-_MAX_HEADERS = 10_000  # in memory
-_MAX_SUMMARIES = 256
+_BATCH_FILES = 128
+# In memory. A busy hour's overview takes 3 KB, its header 28 KB, and its encoded cache 80 KB.
+_MAX_OVERVIEWS = 6000
+_MAX_HEADERS = 2 * _BATCH_FILES
+_MAX_UNSAVED_BYTES = 16 << 20
 _MAX_TEXT_LENGTH = 1000
 _MAX_OUTPUT_LENGTH = 200  # leaves room for the other parts of an event's id
 
@@ -178,10 +187,12 @@ class EventIndex:
     def __init__(self, archive: Archive, owns: Callable[[str], bool]) -> None:
         self._archive = archive
         self._owns = owns
-        self._lock = threading.Lock()  # guards changes to the two dicts
         self._subprocess_lock = threading.Lock()
-        self._headers: dict[ResultFiles, CacheHeader] = {}
-        self._summaries: dict[tuple[str, str], CachedEvents] = {}  # by folder and application
+        self._overviews: Memory[ResultFiles, CacheHeader] = Memory(_MAX_OVERVIEWS)
+        self._headers: Memory[ResultFiles, CacheHeader] = Memory(_MAX_HEADERS)
+        self._unsaved: Memory[tuple[str, str], bytes] = Memory(_MAX_UNSAVED_BYTES, len)
+        # Decoded events take megabytes, so each camera and application keeps only its newest hour.
+        self._growing: dict[tuple[str, str], tuple[str, CachedEvents]] = {}
 
     def search(self, query: EventQuery, cameras: Sequence[str], node: str) -> FoundEvents:
         """Returns a page of the events of *cameras*, which are folder names, on *node*."""
@@ -211,7 +222,7 @@ class EventIndex:
         self, query: EventQuery, folder: str, hour_us: int, node: str
     ) -> list[EventRow]:
         """Returns all events of *query* that begin in one hour's *folder*, newest first."""
-        headers = {files: self.header(files) for files in result_files(folder)}
+        headers = {files: self._overview(files) for files in result_files(folder)}
         return _newest(node, self._matches_of_hour(query, hour_us, headers), query)
 
     def tracks_at(
@@ -239,14 +250,14 @@ class EventIndex:
     def _headers_of_hour(
         self, hours: _Hours, hour_us: int, lacks_label: Callable[[ResultFiles], bool]
     ) -> dict[ResultFiles, CacheHeader]:
-        """Returns the headers of the files that can match. Older hours are read ahead with them."""
+        """Returns the overviews of the files that can match. Older hours are read ahead."""
         is_newest = hour_us == next(iter(hours))
         batch_hours = _FIRST_BATCH_HOURS if is_newest else _BATCH_HOURS
 
         headers = {}
         for files in _files_in(hours[hour_us]):
             if not lacks_label(files):
-                headers[files] = self.header(files, _folders_from(hours, hour_us, batch_hours))
+                headers[files] = self._overview(files, _folders_from(hours, hour_us, batch_hours))
         return headers
 
     def _matches_of_hour(
@@ -274,7 +285,8 @@ class EventIndex:
             if time.monotonic() > deadline_s:
                 return peaks_by_camera, False
             for files in _files_in(folders, is_overview=True):
-                summary = self.header(files, _folders_from(hours, hour_us, _BATCH_HOURS)).outline
+                upcoming = _folders_from(hours, hour_us, _BATCH_HOURS)
+                summary = self._overview(files, upcoming).outline
                 if summary.peaks and step_us < OUTLINE_PEAK_US:
                     summary = self._cached_events(files).summary
                 peaks = [peak for peak in summary.peaks if start_us <= peak[0] < end_us]
@@ -334,7 +346,7 @@ class EventIndex:
 
     def _stored_header(self, files: ResultFiles) -> CacheHeader | None:
         """Returns the most advanced header that applies to *files*, and reads no results."""
-        in_memory = self._summaries.get((files.folder, files.app))
+        in_memory = self._events_in_memory(files)
         candidates = [in_memory.header if in_memory else None, read_header(files)]
         valid_headers = [header for header in candidates if header and applies_to(header, files)]
         return max(valid_headers, key=lambda header: header.read, default=None)
@@ -361,6 +373,7 @@ class EventIndex:
         if not _may_match(header, query):
             return
 
+        header = self.header(files)  # the caller's may be an overview
         earlier_events: list[StoredEvent] = []
         if header.outline.events:
             previous_outline = self._outline(files, hour_us - HOUR_US)
@@ -403,9 +416,19 @@ class EventIndex:
         """Returns the current header of *files*. *upcoming* are folders that are needed next."""
         header = self._headers.get(files) or read_header(files)
         if header is None or header.read < files.lines or not applies_to(header, files):
-            return self._cached_events(files, upcoming).header
+            header = self._cached_events(files, upcoming).header
         self._remember(files, header)
         return header
+
+    def _overview(self, files: ResultFiles, upcoming: Iterable[list[str]] = ()) -> CacheHeader:
+        """Returns the :meth:`header` without counts, and with only the peaks of its outline."""
+        overview = self._overviews.get(files)
+        if overview is None:
+            header = self.header(files, upcoming)
+            overview = replace(header, counts={}, outline=EventSummary(peaks=header.outline.peaks))
+            if not files.lines and applies_to(header, files):
+                self._overviews.put(files, overview)
+        return overview
 
     def _cached_events(
         self, files: ResultFiles, upcoming: Iterable[list[str]] = ()
@@ -420,60 +443,69 @@ class EventIndex:
         return cached
 
     def _events_as_listed(self, files: ResultFiles, upcoming: Iterable[list[str]]) -> CachedEvents:
-        cached = self._summary_in_memory(files)
+        cached = self._stored_events(files)
         if _is_expensive(files, cached):
             with self._subprocess_lock:
-                if _is_expensive(files, self._summary_in_memory(files)):  # still
-                    batch = [files]
-                    for folders in upcoming:
-                        batch += [other for other in _files_in(folders) if other != files]
-                    self._read_in_subprocess(batch)
-            cached = self._summary_in_memory(files) or CachedEvents()
-        elif cached is None or cached.header.read < files.lines:
+                cached = self._stored_events(files)
+                if _is_expensive(files, cached):  # still
+                    return self._read_in_subprocess(files, upcoming)
+
+        if cached is None or cached.header.read < files.lines:
+            replaces_cache = cached is None and os.path.exists(files.path(EVENTS_SUFFIX))
             try:
                 cached = updated(files, cached)
             except FileNotFoundError:  # packed or deleted meanwhile
                 return cached or CachedEvents()
             except OSError as error:
                 raise HistoryError(f"{error.filename}: {error.strerror}") from None
-            self._keep(files, cached)
+            self._keep(files, cached, save=replaces_cache)
         return cached
 
-    def _summary_in_memory(self, files: ResultFiles) -> CachedEvents | None:
-        in_memory = self._summaries.get((files.folder, files.app))
-        if in_memory is not None and not applies_to(in_memory.header, files):
-            in_memory = None
+    def _events_in_memory(self, files: ResultFiles) -> CachedEvents | None:
+        folder, cached = self._growing.get((_camera(files), files.app), ("", CachedEvents()))
+        if folder == files.folder and applies_to(cached.header, files):
+            return cached
+        data = self._unsaved.get((files.folder, files.app))
+        return decode_cache(BytesIO(data), files) if data else None
+
+    def _stored_events(self, files: ResultFiles) -> CachedEvents | None:
+        in_memory = self._events_in_memory(files)
         if in_memory is not None and files.lines - in_memory.header.read <= _INLINE_BYTES:
             return in_memory
         return read_cache(files) or in_memory
 
-    def _read_in_subprocess(self, batch: Sequence[ResultFiles]) -> None:
-        uncached = [
-            files for files in batch if _is_expensive(files, self._summary_in_memory(files))
-        ]
-        del uncached[_MAX_SUMMARIES // 2 :]  # they must all fit in memory
+    def _read_in_subprocess(
+        self, first: ResultFiles, upcoming: Iterable[list[str]]
+    ) -> CachedEvents:
+        """Returns the events of *first*, and keeps those of the *upcoming* folders for later."""
+        batch = [first]
+        for folders in upcoming:
+            for files in _files_in(folders):
+                if files != first and _is_expensive(files, self._stored_events(files)):
+                    batch.append(files)
 
-        summaries = summarise_apart(uncached, _SEARCH_SECONDS)
-        for files, cached in zip(uncached, summaries, strict=False):
-            self._keep(files, cached)
-            if self._owns(_camera(files)):
-                with suppress(OSError):  # on a full or read-only disk, memory is the only cache
-                    save_cache(files, cached)
+        summaries = summarise_apart(batch[:_BATCH_FILES], _SEARCH_SECONDS)
+        for files, cached in zip(batch, summaries, strict=False):
+            self._keep(files, cached or CachedEvents(), save=cached is not None)
+        return summaries[0] or CachedEvents()
 
-    def _keep(self, files: ResultFiles, cached: CachedEvents) -> None:
+    def _keep(self, files: ResultFiles, cached: CachedEvents, *, save: bool) -> None:
         self._remember(files, cached.header)
-        with self._lock:
-            self._summaries.pop((files.folder, files.app), None)
-            self._summaries[files.folder, files.app] = cached
-            if len(self._summaries) > _MAX_SUMMARIES:
-                del self._summaries[next(iter(self._summaries))]
+        is_saved = False
+        with suppress(OSError):  # on a full or read-only disk, memory is the only cache
+            is_saved = save and self._owns(_camera(files)) and save_cache(files, cached)
+
+        pipeline = _camera(files), files.app
+        newest_folder, _ = self._growing.get(pipeline, ("", None))
+        is_growing = files.lines > 0 and files.folder >= newest_folder
+        if is_growing:
+            self._growing[pipeline] = files.folder, cached
+        data = None if is_saved or is_growing else encode_cache(cached)
+        self._unsaved.put((files.folder, files.app), data)
 
     def _remember(self, files: ResultFiles, header: CacheHeader) -> None:
-        with self._lock:
-            if not files.lines:
-                self._headers[files] = header
-            if len(self._headers) > _MAX_HEADERS:
-                del self._headers[next(iter(self._headers))]
+        if not files.lines and applies_to(header, files):
+            self._headers.put(files, header)
 
 
 def _page_of_latest(

@@ -3,25 +3,23 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from pathlib import Path
 
 import msgspec
 
 from edgesdk.errors import EdgeError
+from edgesdk.history.counts.days import count_day, is_day_cached, save_day
 from edgesdk.history.counts.logs import CounterLog, SlotCounts
 from edgesdk.history.events import cache
 from edgesdk.history.events.cache import ResultFiles, read_cache, read_header, result_files
-from edgesdk.history.store.hour_files import COUNTS_FILE
+from edgesdk.history.store.hour_files import EVENTS_SUFFIX, EVENTS_TAG, is_cache_file
 from edgesdk.history.store.line_types import line_types
 from edgesdk.support.child import Child
-from edgesdk.support.time_units import DAY, MICROSECOND
 
 # Fewer new results than this are read when they are requested.
 _BEHIND_BYTES = 256 << 10
-# Older caches of release 0.10 get their heat when it is requested.
-_HEAT_AHEAD_NS = 31 * DAY
 
 
 class _Refresh(msgspec.Struct):
@@ -34,17 +32,16 @@ def _is_behind(files: ResultFiles) -> bool:
     """Returns whether the cache of *files* is worth updating ahead of a request."""
     header = read_header(files)
     if header is None or not cache.applies_to(header, files):
-        return bool(files.packed) or files.lines > _BEHIND_BYTES
-    last_us = header.outline.last.utc_us if header.outline.last else 0
-    lacks_heat = not header.has_heat and time.time_ns() - last_us * MICROSECOND < _HEAT_AHEAD_NS
-    return lacks_heat or files.lines - header.read > _BEHIND_BYTES
+        is_unusable = is_cache_file(Path(files.path(EVENTS_SUFFIX)), EVENTS_TAG)
+        return is_unusable or bool(files.packed) or files.lines > _BEHIND_BYTES
+    return files.lines - header.read > _BEHIND_BYTES
 
 
 def refresh_hour(folder: str) -> None:
     """Updates the caches in an hour's *folder*, in this process."""
     for files in filter(_is_behind, result_files(folder)):
         with suppress(EdgeError, OSError):  # a request for these events reports it
-            cache.save_cache(files, cache.completed(files))
+            cache.save_cache(files, cache.updated(files, read_cache(files)))
             if files.lines:
                 line_types(files.path(".jsonl"), remember=True)
 
@@ -66,7 +63,7 @@ class CacheRefresher:
             return
 
         hours = self._hours_to_refresh(folders)
-        uncounted = [day for day in days if not os.path.lexists(f"{day}/{COUNTS_FILE}")]
+        uncounted = [day for day in days if not is_day_cached(day)]
         if hours or not self._uncounted.issuperset(uncounted):
             self._process = Child(f"{__name__}:_refresh", priority="low", share_stderr=True)
             self._process.start(msgspec.json.encode(_Refresh(hours, uncounted, os.getpid())))
@@ -99,8 +96,6 @@ class CacheRefresher:
 
 
 def _refresh(data: bytes) -> None:
-    from edgesdk.history.counts.days import count_day, save_day
-
     def read_hour(files: ResultFiles) -> tuple[dict[str, SlotCounts], str]:
         header = read_header(files)
         if header is None or header.read < files.lines or not cache.applies_to(header, files):

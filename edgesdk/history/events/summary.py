@@ -175,7 +175,7 @@ class EventSummary(msgspec.Struct, frozen=True):
 
     *peaks* has time and count of the frame with the most objects in each :data:`PEAK_US`.
     *levels* has, by zone, the times at which the number of objects in it has changed, and that
-    number. Only a cache has it, unless a release up to 0.8 has written that.
+    number. Only a cache has it.
     """
 
     frames: int = 0

@@ -155,8 +155,7 @@ def is_results_file(file: Path) -> bool:
         if is_packed_name(file):
             return _has_result_columns(file)
         if file.suffix == EVENTS_SUFFIX:
-            with file.open("rb") as stream:
-                return stream.read(len(EVENTS_TAG)) == EVENTS_TAG
+            return is_cache_file(file, EVENTS_TAG)
         if file.name == COPIES_FILE:
             with file.open("rb") as stream:  # a power cut may have emptied it
                 return COPIES_TAG.startswith(stream.read(len(COPIES_TAG)))
@@ -177,12 +176,15 @@ def delete_files(files: Iterable[Path]) -> int:
     return size
 
 
-def is_counts_file(file: Path) -> bool:
-    """Returns whether *file*, in a day's folder, holds the cached counts of edgesdk."""
+def is_cache_file(file: Path, tag: bytes) -> bool:
+    """Returns whether *file* is a cache that begins with *tag*, or did so before it was cut short,
+    zeroed or had one byte changed. Otherwise such a cache could never be replaced or deleted."""
     with suppress(OSError):
         if file.is_file() and not file.is_symlink():
             with file.open("rb") as stream:
-                return stream.read(len(COUNTS_TAG)) == COUNTS_TAG
+                start = stream.read(len(tag))
+            equal_bytes = sum(found == due for found, due in zip(start, tag, strict=False))
+            return tag.startswith(start) or equal_bytes >= len(tag) - 1 or _is_blank(file)
     return False
 
 
@@ -196,7 +198,7 @@ def clean_up_hour(hour: Path) -> None:
     """Follows a deletion in an *hour*: removes its day's cached counts, and then the folders of the
     hour and of the day, if nothing is left in them."""
     with suppress(OSError):
-        if is_counts_file(hour.parent / COUNTS_FILE):
+        if is_cache_file(hour.parent / COUNTS_FILE, COUNTS_TAG):
             (hour.parent / COUNTS_FILE).unlink()
     with suppress(OSError):
         hour.rmdir()

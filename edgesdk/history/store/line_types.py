@@ -24,7 +24,7 @@ _CHECKED_BYTES = 4096
 
 class LineTypes(msgspec.Struct):
     """Describes the first *size* bytes of a file: the output types by application, and the length
-    of the *longest* line. *check* is the CRC-32 of the last of those bytes."""
+    of the *longest* line. *check* is the CRC-32 of the last of those bytes and of the rest."""
 
     apps: dict[str, OutputTypes] = {}
     longest: int = 0
@@ -81,7 +81,7 @@ def line_types(file: str, *, remember: bool = False) -> LineTypes:
                 types.size += len(line)
 
         if remember and types.size > remembered_size:
-            types.check = _check(stream, types.size)
+            types.check = _check(stream, types)
             with suppress(OSError):
                 os.setxattr(stream.fileno(), _ATTRIBUTE, msgspec.json.encode(types))
     return types
@@ -120,13 +120,14 @@ def _type_of(data: bytes) -> ColumnType:
 
 
 def _read_cached_types(stream: BinaryIO) -> LineTypes | None:
-    with suppress(OSError, msgspec.DecodeError):
+    with suppress(OSError, ValueError, msgspec.DecodeError):
         types = msgspec.json.decode(os.getxattr(stream.fileno(), _ATTRIBUTE), type=LineTypes)
-        if types.check == _check(stream, types.size):
+        if types.check == _check(stream, types):
             return types
     return None
 
 
-def _check(stream: BinaryIO, size: int) -> int:
-    start = stream.seek(max(0, size - _CHECKED_BYTES))
-    return zlib.crc32(stream.read(size - start))
+def _check(stream: BinaryIO, types: LineTypes) -> int:
+    start = stream.seek(max(0, types.size - _CHECKED_BYTES))
+    described = msgspec.json.encode((types.apps, types.longest, types.size))
+    return zlib.crc32(stream.read(types.size - start) + described)

@@ -1,6 +1,7 @@
 """Heat maps add up the seconds of stored tracks, through the event caches."""
 
-import msgspec
+import json
+
 import numpy as np
 import pytest
 
@@ -32,7 +33,7 @@ def heat(root, quarters=(0, 2), label=""):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("form", ["lines", "chunks", "packed", "cached by release 0.10"])
+@pytest.mark.parametrize("form", ["lines", "chunks", "packed"])
 def test_each_second_counts_once_at_the_foot_of_its_box(tmp_path, monkeypatch, form):
     for app in ("people", "again"):
         store_tracks(
@@ -41,11 +42,10 @@ def test_each_second_counts_once_at_the_foot_of_its_box(tmp_path, monkeypatch, f
     (hour,) = Archive(tmp_path).hours()
     if form == "packed":
         pack_hour(hour.folder)
-    for files in cache.result_files(str(hour.folder)) if form not in ("lines", "packed") else ():
+    for files in cache.result_files(str(hour.folder)) if form == "chunks" else ():
         monkeypatch.setattr(cache, "_CHUNK_BYTES", 1)
-        cached = cache.completed(files)
-        header = msgspec.structs.replace(cached.header, has_heat=form == "chunks")
-        cache.save_cache(files, cached._replace(header=header))
+        cached = cache.updated(files, None)
+        cache.save_cache(files, cached)
         assert cache.read_cache(files).summary == cached.summary
 
     for _ in ("new", "cached"):
@@ -69,9 +69,9 @@ def test_a_map_is_whole_if_its_hour_is_packed_while_it_is_read(tmp_path, monkeyp
         pack_hour(hour.folder)
         return names
 
-    def read_after_packing(*arguments):
+    def read_after_packing(*arguments, **options):
         pack_hour(hour.folder)
-        return cache.summarise_apart(*arguments)
+        return cache.summarise_apart(*arguments, **options)
 
     if moment == "after the names are listed":
         monkeypatch.setattr(cache, "results_of", pack_after_listing)
@@ -117,16 +117,31 @@ def test_a_missed_detection_behind_a_gate_costs_only_its_own_pause(tmp_path):
     assert sum(heat(tmp_path).seconds) == 20
 
 
-def test_a_recent_cache_of_release_0_10_gets_its_heat_in_the_background(tmp_path):
-    store_tracks(tmp_path / "door", standing(0, 60, "person"))
-    (hour,) = Archive(tmp_path).hours()
-    (files,) = cache.result_files(str(hour.folder))
-    cached = cache.completed(files)
-    cache.save_cache(
-        files, cached._replace(header=msgspec.structs.replace(cached.header, has_heat=False))
-    )
-    refresh_hour(str(hour.folder))
-    assert cache.read_cache(files).heat == cached.heat
+@pytest.mark.slow
+def test_a_first_map_skips_the_events_and_equals_that_of_whole_caches(tmp_path):
+    # The line alone has an output in one frame, and nothing has in another.
+    frames = [(START + n * SECOND, {1: "car", n // 4 + 2: "person"}) for n in range(20)]
+    line = {"type": "line_count", "in": 0, "out": 0, "crossed": [], "crossings": []}
+    store_tracks(tmp_path / "door", frames[::-1], extra={at: {"gate": line} for at, _ in frames})
+    (file,) = tmp_path.rglob("*.jsonl")
+    records = list(map(json.loads, file.read_text().splitlines()))
+    records[5]["outputs"] = {"gate": line}
+    records[9].update(outputs=None, state="dropped")
+    file.write_text("".join(json.dumps(record) + "\n" for record in records))
+    (unpacked,) = cache.result_files(str(file.parent))
+    expected = cache.updated(unpacked, None).heat
+    pack_hour(file.parent)
+    (files,) = cache.result_files(str(file.parent))
+
+    first = heat(tmp_path)
+    assert cache.read_cache(files, only_heat=True).heat == expected
+    assert (cache.read_header(files), cache.read_cache(files)) == (None, None)
+    assert heat(tmp_path) == first
+
+    refresh_hour(files.folder)
+    assert cache.read_cache(files).summary.events
+    assert heat(tmp_path) == first
+    assert (first.complete, sum(first.seconds)) == (True, 36)
 
 
 @pytest.mark.slow
