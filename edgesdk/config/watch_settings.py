@@ -58,18 +58,29 @@ class WatchEdit(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class WatchSave(WatchEdit, frozen=True, forbid_unknown_fields=True):
     """Also names the *new_counters*: lines and zones whose totals start at 0, even if they replace
     one of the same name. A *dry_run* saves nothing: it checks the values, without regard to the
-    camera, and returns them with their ``ground_fit``."""
+    camera, and returns them with their ``ground_fit`` for frames whose width is *aspect* times
+    their height."""
 
     new_counters: Annotated[list[_Name], Meta(max_length=2 * _MAX_SHAPES)] = []
     dry_run: bool = False
+    aspect: Annotated[float, Meta(ge=0.01, le=100)] = 16 / 9
 
 
 class GroundProjection(msgspec.Struct, frozen=True):
     """Holds the homography *to_image* from metres to fractions of the frame, and the largest
-    *misfit* of a point, in metres."""
+    *misfit* of a point, in metres.
+
+    The frame shows that point at the offset (u, v) from its centre which, divided by
+    1 + lens[0] u² + lens[1] v², gives the homography's. People get no speed in the rectangles
+    *no_walking_speed*, and neither do vehicles at 50 km/h in *no_driving_speed*. Each is x1, y1,
+    x2, y2 in fractions of the frame.
+    """
 
     to_image: list[list[float]]
     misfit: float
+    lens: tuple[float, float] = (0.0, 0.0)
+    no_walking_speed: list[list[float]] = []
+    no_driving_speed: list[list[float]] = []
 
 
 class WatchSettings(msgspec.Struct, frozen=True, kw_only=True):

@@ -32,7 +32,9 @@ from edgesdk.config.watch_settings import (
     settings_of,
 )
 from edgesdk.errors import ConfigError, EdgeError, UsageError
-from edgesdk.graph.operators.objects.ground import fit_ground
+from edgesdk.graph.counting.speed_coverage import areas_without_speed
+from edgesdk.graph.operators.objects.ground import check_ground
+from edgesdk.graph.operators.objects.ground_map import WALKING_SPEED
 from edgesdk.node.config_source import ConfigSource, content_of
 from edgesdk.node.params_edit import ParamsEdit
 from edgesdk.runtime.accounting.totals import TotalSelection
@@ -74,6 +76,7 @@ _READ = NodeRequest[_PeerRequest, WatchSettings](
 _SAVE = dataclasses.replace(_READ, timeout_s=LONG_REQUEST_S)
 _READ_OWN = dataclasses.replace(_READ, verb="camera.own_watch")
 _SAVE_OWN = dataclasses.replace(_READ_OWN, timeout_s=LONG_REQUEST_S)
+_DRIVING_SPEED = 50 / 3.6  # in metres per second
 _TAKES_GROUND = NodeRequest[None, bool]("camera.takes_ground", bool, 3.0)  # release 0.10 lacks it
 
 
@@ -138,7 +141,7 @@ class WatchEditor(NodeService):
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise UsageError(f"invalid request: {error}") from None
 
-        ground_fit = _ground_fit(save.params)
+        ground_fit = _ground_fit(save.params, save.aspect)
         if save.dry_run:
             return WatchSettings(params=edited_params({}, save.params), ground_fit=ground_fit)
         if ground_fit is not None:
@@ -421,15 +424,21 @@ class WatchEditor(NodeService):
         return edit_warnings(config, self._own_name(), camera, before, saved, wanted)
 
 
-def _ground_fit(edit: WatchParams) -> GroundProjection | None:
+def _ground_fit(edit: WatchParams, aspect: float) -> GroundProjection | None:
     """Returns None unless *edit* sets a ground. Raises UsageError."""
     if not edit.ground:
         return None
     try:
-        fit = fit_ground(edit.ground)
+        fit = check_ground(edit.ground)
     except ValueError as error:
         raise UsageError(f"the ground needs {error}") from None
-    return GroundProjection(np.linalg.inv(fit.homography).tolist(), fit.misfit)
+    return GroundProjection(
+        np.linalg.inv(fit.mapping.homography).tolist(),
+        fit.misfit,
+        fit.mapping.lens,
+        no_walking_speed=areas_without_speed(fit.mapping, aspect, WALKING_SPEED),
+        no_driving_speed=areas_without_speed(fit.mapping, aspect, _DRIVING_SPEED),
+    )
 
 
 def _check_custom(

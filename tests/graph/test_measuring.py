@@ -2,6 +2,7 @@
 
 import itertools
 from collections.abc import Callable
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -292,9 +293,10 @@ def test_speed_through_a_homography_knows_perspective(tracks: Tracks, at: At) ->
         speed = Speed(scale=plane, over_ns=10**9, name="v")
         for k in range(11):
             place = (0.5 - width / 2 + width * k / 10, y)
-            speeds[y] = speed.step(tracks(t1=place), at(k / 10)).attributes["v"][0]
-    assert speeds[0.4] == pytest.approx(4.0, abs=0.01)  # 4 metres in a second, far and near
-    assert speeds[1.0] == pytest.approx(4.0, abs=0.01)
+            car = replace(tracks(t1=place), labels=("car",))
+            speeds[y] = speed.step(car, at(k / 20)).attributes["v"][0]
+    assert speeds[0.4] == pytest.approx(8.0, abs=0.01)  # 4 metres in half a second, far and near
+    assert speeds[1.0] == pytest.approx(8.0, abs=0.01)
 
 
 ROAD = [(0.25, 0.5), (0.75, 0.5), (1, 1), (0, 1)]  # its horizon is the frame's upper edge

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from functools import lru_cache
 from typing import Any, NamedTuple
 
 from edgesdk.graph.counting.journeys import SPEED_PERIOD_NS, Origins, RecentFrames
@@ -65,10 +64,7 @@ class CrossingValues:
     def _record(self, crossing: Crossing, ground: GroundRows | None) -> dict[str, Any]:
         record = crossing.record()
         if ground:
-            record["speed"] = self._recent.speed_of(crossing.track, _meter(ground))
+            fit = fit_ground(ground)
+            meter = Speed(scale=fit.mapping, over_ns=SPEED_PERIOD_NS, name="")
+            record["speed"] = None if fit.fault else self._recent.speed_of(crossing.track, meter)
         return record
-
-
-@lru_cache(maxsize=256)
-def _meter(ground: GroundRows) -> Speed:
-    return Speed(scale=fit_ground(ground).homography.tolist(), over_ns=SPEED_PERIOD_NS, name="")

@@ -15,6 +15,8 @@ from numpy.typing import NDArray
 from edgesdk.graph import parameters as check
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.operators.geometry import anchor_of
+from edgesdk.graph.operators.objects.classes import PEOPLE
+from edgesdk.graph.operators.objects.ground_map import GroundMap, is_supported
 from edgesdk.graph.operators.objects.steps import TrueSteps
 from edgesdk.graph.operators.state import (
     Nanoseconds,
@@ -39,7 +41,6 @@ _MAX_EXPORTED_POSITIONS = 2000
 # A track has a speed once its history covers one part in this many of the measuring time.
 _MIN_HISTORY_DIVISOR = 4
 _MAX_SPEED = 150.0  # in metres per second; more comes from a box near the horizon
-_MIN_DEPTH = 1e-9  # avoids a division by zero at the horizon
 _MIN_TRIANGLE_HEIGHT = 0.002  # of its longest side; a lane of 3 m by 500 m has 0.006
 _MIN_DETERMINANT = 1e-12
 _EXPECTED_SCALE = (
@@ -86,13 +87,17 @@ class Speed:
     homography from (x, y, 1) in [0, 1] of the frame to the ground.
 
     While the frame cuts off a box of the built-in tracker, its opposite edge gives the motion.
-    Where that cannot, the speed is null.
+    Where that cannot, the speed is null. So it is where the view is too flat for that speed.
     """
 
     def __init__(
-        self, *, scale: float | Sequence[Sequence[float]], over_ns: int, name: str
+        self, *, scale: float | Sequence[Sequence[float]] | GroundMap, over_ns: int, name: str
     ) -> None:
-        self._scale = np.asarray(scale, np.float64)
+        self._scale: float | GroundMap
+        if isinstance(scale, GroundMap | int | float):
+            self._scale = scale
+        else:
+            self._scale = GroundMap(np.asarray(scale, np.float64))
         self._over_ns = over_ns
         self._name = name
         self._memory: TrackMemory[_Way] = TrackMemory(_Way)
@@ -123,17 +128,22 @@ class Speed:
     ) -> Detections:
         objects = context.estimates_of(tracks)
         anchors = np.array([anchor_of(estimate.box, "bottom", info) for estimate in objects])
-        ground_points = self._on_ground(anchors.reshape(-1, 2), info).tolist()
+        anchors = anchors.reshape(-1, 2)
+        ground_points = self._on_ground(anchors, info).tolist()
         sightings = self._memory.observe(track_ids(tracks), info.capture_mono_ns)
         speeds = []
-        for sighting, estimate, (x, y) in zip(sightings, objects, ground_points, strict=True):
+        rows = zip(
+            sightings, objects, ground_points, self._least_speeds(anchors, info), strict=True
+        )
+        for sighting, estimate, (x, y), least_speed in rows:
             if estimate.track in context.estimates:
                 self._revise(sighting.entry, estimate, info)
             history = sighting.entry.history
             self._record(history, info.capture_mono_ns, x, y)
             covered_ns = history[-1].time_ns - history[0].time_ns
             has_enough_history = covered_ns * _MIN_HISTORY_DIVISOR >= self._over_ns
-            speeds.append(round(_speed(history), 3) if has_enough_history else None)
+            speed = _supported_speed(history, estimate, least_speed) if has_enough_history else None
+            speeds.append(None if speed is None else round(speed, 3))
         return tracks.with_attribute(self._name, tuple(speeds))
 
     def speed_along(
@@ -141,20 +151,23 @@ class Speed:
     ) -> float | None:
         """Returns the latest speed that one track's *sightings*, each with its capture time, allow
         to measure in frames like *info*. It uses and changes no state."""
+        anchors = np.array([anchor_of(estimate.box, "bottom", info) for estimate, _ in sightings])
+        ground_points = self._on_ground(anchors, info).tolist()
         way = _Way()
         speed = None
-        for estimate, time_ns in sightings:
+        rows = zip(sightings, ground_points, self._least_speeds(anchors, info), strict=True)
+        for (estimate, time_ns), (x, y), least_speed in rows:
             self._revise(way, estimate, replace(info, capture_mono_ns=time_ns))
-            anchor = np.array([anchor_of(estimate.box, "bottom", info)])
-            self._record(way.history, time_ns, *self._on_ground(anchor, info)[0])
+            self._record(way.history, time_ns, x, y)
             if way.history[-1].time_ns > way.history[0].time_ns:
-                speed = _speed(way.history)
+                speed = _supported_speed(way.history, estimate, least_speed)
         return round(speed, 2) if speed is not None and speed <= _MAX_SPEED else None
 
     def _revise(self, way: _Way, estimate: ObjectEstimate, info: FrameInfo) -> None:
         """Shifts the history of *way* by the part of its next step that is not motion."""
         if way.steps is None:
-            way.steps = TrueSteps(estimate.box, info, is_flat=self._scale.ndim == 0)
+            is_flat = not isinstance(self._scale, GroundMap)
+            way.steps = TrueSteps(estimate.box, info, is_flat=is_flat)
             return
 
         previous = anchor_of(way.steps.box, "bottom", info)
@@ -184,13 +197,22 @@ class Speed:
 
     def _on_ground(self, points: NDArray[np.float64], info: FrameInfo) -> NDArray[np.float64]:
         """Converts *points* ``[n, 2]`` from [0, 1] of the frame to metres."""
-        if self._scale.ndim == 0:
-            return np.asarray(points * (info.width, info.height) * self._scale)
+        if isinstance(self._scale, GroundMap):
+            return self._scale.to_ground(points)
+        return np.asarray(points * (info.width, info.height) * self._scale)
 
-        projected = np.c_[points, np.ones(len(points))] @ self._scale.T
-        depth = projected[:, 2:]
-        depth = np.where(np.abs(depth) < _MIN_DEPTH, _MIN_DEPTH, depth)
-        return np.asarray(projected[:, :2] / depth)
+    def _least_speeds(self, points: NDArray[np.float64], info: FrameInfo) -> list[float]:
+        if not isinstance(self._scale, GroundMap):
+            return [0.0] * len(points)
+        return list(self._scale.least_speeds(points, max(info.width, 1) / max(info.height, 1)))
+
+
+def _supported_speed(
+    history: Sequence[_Position], estimate: ObjectEstimate, least_speed: float
+) -> float | None:
+    speed = _speed(history)
+    is_person = estimate.label.lower() in PEOPLE
+    return speed if is_supported(speed, least_speed, is_person=is_person) else None
 
 
 def _speed(history: Sequence[_Position]) -> float:

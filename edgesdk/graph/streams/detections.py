@@ -12,7 +12,7 @@ from edgesdk.graph.custom import Operator
 from edgesdk.graph.node import GraphNode, camera_of
 from edgesdk.graph.operators import OPERATORS
 from edgesdk.graph.operators.frame_rate import is_too_slow, warn_too_slow
-from edgesdk.graph.operators.objects.ground import fit_ground
+from edgesdk.graph.operators.objects.ground import check_ground
 from edgesdk.graph.operators.speed import check_scale
 from edgesdk.graph.parameters import Model, Points
 from edgesdk.graph.streams.base import MeasurementStream, Stream
@@ -278,7 +278,8 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
                 Up to 2, one frame is enough for a track that travels steadily.
             ground: Four or more rows of (x, y, metres, metres): points of the frame in [0, 1], and
                 their places on flat ground. Each crossing then has the ``speed`` of the second
-                before it, in metres per second, or None if that cannot be measured.
+                before it, in metres per second, or None if that cannot be measured. Six or more
+                also correct a lens that bends straight lines.
 
         Examples:
             >>> crossings = tracks.line_count(line=[(0.5, 0), (0.5, 1)])
@@ -301,7 +302,7 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
         }
         if ground is not None:  # absent by default, which keeps the operator's id
             try:
-                params["ground"] = fit_ground(ground).rows
+                params["ground"] = check_ground(ground).rows
             except ValueError as error:
                 raise check.wrong("line_count", "ground", ground, str(error)) from None
         return self._measure("line_count", params)
@@ -471,7 +472,7 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
 
         The speed is that of the whole object's bottom centre. It is null in a track's first frames,
         and while the frame cuts off both sides of the box. With a homography, it is also null while
-        an object enters or leaves at the frame's lower edge.
+        an object enters or leaves at the frame's lower edge, and where the view is too flat for it.
 
         Args:
             scale: Metres per pixel, or a 3x3 homography that maps (x, y, 1) in [0, 1] of the frame

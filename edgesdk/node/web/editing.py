@@ -45,7 +45,8 @@ def editing_routes(editor: WatchEditing) -> list[Route]:
         """Writes ``params`` into the configuration file, reloads the node, and returns the new
         settings. The JSON body, of at most 64 KB, also has the ``revision`` that was read. The
         status is 400 for invalid values, 403 without the right to edit or from another origin, and
-        409 if they cannot be saved now. With ``dry_run``, it only checks the values.
+        409 if they cannot be saved now. With ``dry_run``, it only checks the values, and
+        fits a ground for frames of the given ``aspect``.
         """
         if not request.scope.get(MAY_EDIT, True):
             return PlainTextResponse(f"{NO_RIGHT}\n", 403)

@@ -44,6 +44,8 @@ export class ShapeBoard {
   labelsCounters = false;
   /** The lines of the ground's grid of metres. @type {Point[][]} */
   grid = [];
+  /** Layers of rectangles in which the ground gives no speeds. @type {number[][][]} */
+  blindAreas = [];
 
   #element;
   #onChange;
@@ -99,12 +101,22 @@ export class ShapeBoard {
     const ordered = [...this.shapes.entries()].sort(([, a], [, b]) => layerOf(a) - layerOf(b));
     const parts = ordered.map(([index, shape]) => this.#drawShape(shape, index));
     if (this.selected && isGround(this.selected)) parts.unshift(this.#drawGrid());
+    parts.unshift(...this.blindAreas.map((rectangles) => this.#drawBlindArea(rectangles)));
     if (this.#cursor && this.isDrawing) {
       const [x, y] = this.#inPixels(this.#cursor);
       parts.push(...outlined("path", { d: `M${x - 14},${y}h28M${x},${y - 14}v28` }));
     }
     this.#element.querySelector("g")?.replaceChildren(...parts);
     this.#element.classList.toggle("drawing", this.isDrawing);
+  }
+
+  /** @param {number[][]} rectangles */
+  #drawBlindArea(rectangles) {
+    const outlines = rectangles.map(([x1, y1, x2, y2]) => {
+      const [[left, top], [right, bottom]] = [this.#inPixels([x1, y1]), this.#inPixels([x2, y2])];
+      return `M${left},${top}H${right}V${bottom}H${left}Z`;
+    });
+    return svg("path", { class: "blind", d: outlines.join("") });
   }
 
   #drawGrid() {

@@ -12,6 +12,7 @@ import { WatchSession } from "/watch_session.js";
 
 /** @typedef {import("/watch_draft.js").Shape} Shape */
 
+const BLIND_HINT = "The view is too flat for speeds of people in the red area, and also for those of vehicles at 50 km/h in its darker part.";
 /** @type {Record<string, string>} */
 const DRAWING_HINTS = {
   line: "Drag to draw the counting line. The arrow shows the direction that counts as in.",
@@ -104,9 +105,11 @@ function showDraft() {
 
 function showGrid() {
   const ground = board.shapes.find(isGround);
-  const isWanted = ground && !lacksSides(ground) && (ground === board.selected || "ground" in session.changes);
-  grid.follow(session.path, isWanted ? rowsOf(ground) : []);
+  const concernsSpeeds = board.selected && (ground === board.selected || isLine(board.selected));
+  const isWanted = ground && !lacksSides(ground) && (concernsSpeeds || "ground" in session.changes);
+  grid.follow(session.path, isWanted ? rowsOf(ground) : [], Number(part(".frame").style.getPropertyValue("--aspect")));
   board.grid = grid.lines;
+  board.blindAreas = concernsSpeeds ? grid.blindAreas : [];
 }
 
 function show() {
@@ -162,6 +165,7 @@ function showSelection(shape) {
   }
 
   part(".hint").textContent = board.isDrawing ? DRAWING_HINTS[nounOf(shape)] : `Drag a corner, or the whole shape. ${isGround(shape) ? grid.caption : ""}`;
+  if (board.blindAreas[0]?.length) part(".hint").textContent += ` ${BLIND_HINT}`;
   part(".naming").hidden = isGround(shape);
   for (const [index, name] of SIDE_INPUTS.entries()) {
     part(`.${name}`).hidden = !shape.sides;
