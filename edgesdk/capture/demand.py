@@ -34,7 +34,7 @@ __all__ = [
     "watched_pixels",
 ]
 
-_TAG = struct.Struct("<QqqQQqII?")
+_TAG = struct.Struct("<QqqQQqII??")
 TAG_BYTES = _TAG.size
 # Six 1080p frames in I420: three such rings fit into a container's default 64 MB of /dev/shm.
 _RING_BYTES = 19_000_000
@@ -110,8 +110,8 @@ class FrameTag(NamedTuple):
 
     *epoch* is the ring's, but keeps increasing if the ring is lost and created again. *shed* counts
     the worker's frames so far that were needed, but not decoded for lack of CPU time.
-    *delay_ns* and *has_detail* are as in DecodedFrame. *full_width* and *full_height* are the main
-    stream's if the pixels are a sub-stream's, and otherwise 0.
+    *delay_ns*, *has_detail* and *has_assumed_rate* are as in DecodedFrame. *full_width* and
+    *full_height* are the main stream's if the pixels are a sub-stream's, and otherwise 0.
     """
 
     sequence: int
@@ -123,6 +123,7 @@ class FrameTag(NamedTuple):
     full_width: int = 0
     full_height: int = 0
     has_detail: bool = False
+    has_assumed_rate: bool = False
 
     def write(self, slot: NDArray[np.uint8], offset: int) -> None:
         _TAG.pack_into(slot.data, offset, *self)

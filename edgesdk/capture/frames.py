@@ -67,6 +67,8 @@ class DecodedFrame:
     """Refers to the encoded frame, before conversion to BGR."""
     colour_range: ColourRange = ColourRange.UNKNOWN
     frame_rate: float = 0.0
+    has_assumed_rate: bool = False
+    """Whether its time comes from a frame rate that neither the source nor the user has given."""
     qp: int = -1
     """The codec's mean quantisation parameter, or -1 if it is unknown."""
     recorded: Any = None

@@ -277,6 +277,7 @@ class Publisher:
             self._origin_ns,
             shed=self._shed_frames,
             delay_ns=decoded.delay_ns,
+            has_assumed_rate=decoded.has_assumed_rate,
         )
 
     def _deliver(

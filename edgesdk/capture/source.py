@@ -77,6 +77,8 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     loop: bool = False
     fps: float = 0.0
     """The frame rate set by the user, or 0 to use the source's own."""
+    assumed: bool = False
+    """Whether *fps* is only a default, for the arrays of a pipe."""
     timeout: float = 5.0
     """Seconds without a frame until a live source is `stalled`. It is reconnected after twice as
     long.
@@ -276,7 +278,8 @@ def parse_source(uri: str) -> Source:
     path, options = _split_options(after_scheme)
     if scheme == "pipe" and "fps" in options:
         options["pace"] = "fast"
-        parsers = {**_GEOMETRY_OPTIONS, "pace": _PACE, "fps": _rate}  # the geometry is for videos
+        # The geometry is for videos.
+        parsers = {**_GEOMETRY_OPTIONS, "pace": _PACE, "fps": _rate, "assumed": _switch}
         return _build(Kind.PIPE, unquote(path), "images", options, parsers)
     if scheme == "v4l2":
         return _v4l2_source(path, options, text)

@@ -89,7 +89,7 @@ class CameraStatus(msgspec.Struct, frozen=True, kw_only=True):
     may_be_frozen: bool = False
     """Whether it is frozen, or its keyframes have long repeated. Its counts are then unreliable."""
     raw_rate: RawRate | None = None
-    """For a file without a container and without ``fps``: the rate in use, and a note on it."""
+    """For a raw or retimed file without ``fps``: the rate in use, and a note on it."""
     wrong_camera: str = ""
     """If another camera has this one's address: which one, and the remedy."""
     is_unverified: bool = False

@@ -227,7 +227,8 @@ def track_boxes(origin: ResultOrigin) -> dict[TrackKey, list[float]]:
 def seconds_inside(fields: Any) -> dict[int, float]:
     """Returns the stay so far of each track in the fields of a zone's counter."""
     if "inside" in fields:
-        return dict(zip(fields["inside"], fields["stays"], strict=True))
+        # Frames at an assumed rate have no stays.
+        return dict(zip(fields["inside"], fields["stays"], strict=False))
     return {stay["track_id"]: stay["seconds"] for stay in fields["tracks"]}
 
 

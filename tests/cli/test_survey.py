@@ -153,3 +153,21 @@ def test_a_segment_lasts_from_its_own_first_frame(tmp_path):
     (video,) = dated(tmp_path, "name")
     start_ns = ns("2027-01-03 07:00+00:00")
     assert (video.start_ns, video.end_ns) == (start_ns, start_ns + 3 * SECOND)
+
+
+@pytest.mark.slow
+def test_a_stay_that_is_cut_by_a_gap_between_files_has_no_value(tmp_path, edgesdk):
+    write_video(tmp_path / "card/2020-02-20_07-00-00.mp4", WALK[:15])
+    write_video(tmp_path / "card/2020-02-20_07-01-00.mp4", [*WALK[15:], *[WALK[-1]] * 30])
+    zone = "zone_count(polygon=[(0.3, 0), (x, 0), (x, 1), (0.3, 1)])"
+    (tmp_path / "street.py").write_text(
+        APPLICATION.replace("line_count(line=[(x, 0), (x, 1)])", zone)
+    )
+    (tmp_path / "node.toml").write_text(CONFIG.format(x=0.7))
+
+    process = edgesdk("survey", "card", "--start", "name", "--config", "node.toml", "--json")
+    output, errors = process.communicate(timeout=60)
+    assert process.returncode == 0, errors
+    total = json.loads(output)["counters"][0]["total"]
+    assert (total["in"], total["stays"]["car"]["count"]) == (2, 0)
+    assert total["stays"]["car"]["without_value"] == 2

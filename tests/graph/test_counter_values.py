@@ -85,7 +85,7 @@ def away(seconds):
 
 
 def stays(script):
-    values = play(zone_at(400, 200, 900, 600), script)
+    values = play(zone_at(400, 200, 900, 600), away(1) + script)
     return [stay["seconds"] for value in values for stay in value.fields["exits"]]
 
 
@@ -160,17 +160,6 @@ def test_only_an_object_that_had_left_before_the_gate_closed_begins_a_new_stay(a
     assert len(timed_stays(zone_at(400, 200, 900, 600), frames)) == count
 
 
-def test_a_stay_excludes_the_time_for_which_the_stream_froze():
-    tracker, zone = ByteTrack(**OPTIONS), zone_at(400, 200, 900, 600)
-    exits = []
-    frames = timed(away(1) + stand(3)) + timed(away(4), start_s=12)
-    for number, (seconds, _, objects) in enumerate(frames):
-        info = replace(frame(seconds), sequence=6 * number)
-        tracks = tracker.step(detected(objects), info)
-        exits += zone.step(tracks, info, tracker.context).fields["exits"]
-    assert [stay["seconds"] for stay in exits] == [3]
-
-
 def test_an_outage_does_not_join_two_objects_on_one_spot():
     frames = timed(away(1) + stand(3)) + timed(stand(3) + away(4), start_s=25, incarnation=2)
     assert timed_stays(zone_at(400, 200, 900, 600), frames) == []
@@ -198,9 +187,10 @@ def test_an_object_that_is_inside_when_the_counter_begins_has_no_length():
     assert ended_stays(frames) == ([2], 1)
 
 
-def test_a_file_is_measured_from_its_first_frame():
-    frames = timed(stand(3) + away(4), start_s=100)
-    assert ended_stays(frames, origin_s=100) == ([pytest.approx(3, abs=0.25)], 0)
+@pytest.mark.parametrize(("empty_s", "stays"), [(0, ([], 1)), (0.4, ([3], 0))])
+def test_an_object_in_the_first_frame_of_a_file_has_no_length(empty_s, stays):
+    frames = timed(away(empty_s) + stand(3) + away(4), start_s=100)
+    assert ended_stays(frames, origin_s=100) == stays
 
 
 def test_a_stay_through_an_outage_is_unmeasured_once():

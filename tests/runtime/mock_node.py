@@ -55,6 +55,7 @@ class MockNode:
         heads=None,
         history=None,
         budget=None,
+        totals=None,
         clock=time.monotonic_ns,
     ):
         self.size, self.heads, self.history = size, heads, history
@@ -76,7 +77,7 @@ class MockNode:
         }
         clocks = {index: StageClock("", "") for index in graph.stages}
         self.pipeline = CameraPipeline(
-            graph, streams, ports, clocks, self, lossless=lossless, clock=clock
+            graph, streams, ports, clocks, self, lossless=lossless, totals=totals, clock=clock
         )
 
     def frame(self, people):

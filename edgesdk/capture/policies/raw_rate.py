@@ -1,7 +1,11 @@
-"""Chooses the frame rate of H.264 or H.265 without a container, which has no timestamps. Pure."""
+"""Chooses the frame rate of a file whose timestamps do not tell it. Pure.
+
+H.264 and H.265 without a container have none, and those of slow motion are for playback.
+"""
 
 from __future__ import annotations
 
+import math
 from typing import NamedTuple
 
 from edgesdk.capture.frames import DEFAULT_FPS
@@ -13,6 +17,9 @@ _MAX_PLAUSIBLE_FPS = 300.0
 # so only an unusual value is doubted. Faster cameras run at multiples of 30 FPS.
 _MAX_USUAL_FPS = 60.5
 _FAST_CAMERA_STEP_FPS = 30
+# Ordinary videos may state a filming rate too, and fall far below it in dim light.
+_MIN_SLOW_MOTION_FPS = 90
+_MIN_SPEED_RATIO = 1.9
 
 
 class RawRate(NamedTuple):
@@ -33,8 +40,8 @@ def raw_rate(stated_fps: float, remedy: str, *, is_variable: bool = False) -> Ra
     if is_variable and not is_usual and stated_fps <= _MAX_PLAUSIBLE_FPS:
         note = (
             f"the file runs at {stated_fps:.4g} FPS, but its rate is variable, so that may be only "
-            "its encoder's clock, and times and speeds may be wrong; to set the true rate, "
-            f"{remedy}"
+            "its encoder's clock: times may be wrong, and speeds and stays have no value; to "
+            f"set the true rate, {remedy}"
         )
         return RawRate(stated_fps, note, is_assumed=True)
 
@@ -44,7 +51,24 @@ def raw_rate(stated_fps: float, remedy: str, *, is_variable: bool = False) -> Ra
 
     fault = f"an implausible {stated_fps:,.7g} FPS" if stated_fps else "no frame rate"
     note = (
-        f"the file states {fault}, so {DEFAULT_FPS:g} FPS is assumed, and times and speeds may be "
-        f"wrong; to set the true rate, {remedy}"
+        f"the file states {fault}, so {DEFAULT_FPS:g} FPS is assumed: times may be wrong, and "
+        f"speeds and stays have no value; to set the true rate, {remedy}"
     )
     return RawRate(DEFAULT_FPS, note, is_assumed=True)
+
+
+def filming_rate(stated: str, played_fps: float, remedy: str) -> RawRate | None:
+    """Returns the rate of a slow motion or a time-lapse, whose container has *stated* it.
+
+    Returns None if the file plays at its true speed.
+    """
+    try:
+        fps = float(stated)
+    except ValueError:
+        return None
+    is_slow_motion = max(_MIN_SLOW_MOTION_FPS, _MIN_SPEED_RATIO * played_fps) <= fps < math.inf
+    is_time_lapse = 0 < _MIN_SPEED_RATIO * fps <= played_fps
+    if not played_fps or not (is_slow_motion or is_time_lapse):
+        return None
+    note = f"the file runs at the {fps:.4g} FPS at which it was filmed; to change that, {remedy}"
+    return RawRate(fps, note, is_assumed=False)

@@ -14,7 +14,7 @@ from edgesdk.capture.firmware.demuxer import FirmwareDemuxer, PacketPositions
 from edgesdk.capture.frames import Silent
 from edgesdk.capture.network.trust import trust_of
 from edgesdk.capture.policies.arrivals import ReceivedPacket
-from edgesdk.capture.policies.raw_rate import RawRate, raw_rate
+from edgesdk.capture.policies.raw_rate import RawRate, filming_rate, raw_rate
 from edgesdk.capture.readers.ffmpeg_open import (
     ffmpeg_log,
     only_damaged_frames,
@@ -168,10 +168,12 @@ class Demuxer:
         return fps if 0.0 < fps < _MAX_PLAUSIBLE_FPS else 0.0
 
     def raw_rate(self, stream: VideoStream) -> RawRate | None:
-        """Returns the rate of a file without a container, unless the user has set one."""
-        is_raw = self.container.format.name in RAW_FORMATS.values()
-        if not is_raw or self.is_real_time or self._source.fps:
+        """Returns the rate of a file whose timestamps lack it, unless the user has set one."""
+        if self.is_real_time or self._source.fps:
             return None
+        if self.container.format.name not in RAW_FORMATS.values():
+            stated = self.container.metadata.get("com.android.capture.fps", "")
+            return filming_rate(stated, float(stream.average_rate or 0.0), self._rate_remedy())
         # For such a file, average_rate is always 25, and guessed_rate may count fields.
         stated_fps = float(stream.codec_context.framerate or 0.0)
         return raw_rate(stated_fps, self._rate_remedy(), is_variable=_has_variable_rate(stream))

@@ -221,6 +221,7 @@ class FFmpegReader:
 
         is_raw = os.path.splitext(source.location)[1].lower() in RAW_FORMATS
         self._is_timed_by_index = source.kind is Kind.FILE and (is_raw or source.fps > 0.0)
+        self._is_timed_by_index |= self.raw_rate is not None
         self._is_real_time = self._demuxer.is_real_time
 
     def _create_decoder(self, *, keys_only: bool) -> VideoDecoder:
@@ -753,6 +754,8 @@ class FFmpegReader:
         elif presentation_ns is None or self._is_timed_by_index:
             index = self._frame_count - 1
             decoded_frame.media_ns = round(index * SECOND / (self._fps or DEFAULT_FPS))
+            rate = self.raw_rate
+            decoded_frame.has_assumed_rate = rate.is_assumed if rate else not self._fps
         else:
             decoded_frame.media_ns = presentation_ns
         return decoded_frame

@@ -80,6 +80,7 @@ class PipeReader:
                 colour_space=ColourSpace.SRGB,
                 colour_range=ColourRange.FULL,
                 frame_rate=source.fps,
+                has_assumed_rate=source.assumed,
             )
 
     def _play(self, path: str, fps: float) -> Iterator[DecodedFrame]:
@@ -125,7 +126,13 @@ class PipeReader:
         scaled = frame
         if frame.size != self._video_size and frame.resized is not None:
             scaled = frame.resized(self._video_size)
-        return replace(scaled, media_ns=media_ns, frame_rate=frame.frame_rate, key=frame.key)
+        return replace(
+            scaled,
+            media_ns=media_ns,
+            frame_rate=frame.frame_rate,
+            has_assumed_rate=frame.has_assumed_rate,
+            key=frame.key,
+        )
 
     def _read(self, size: int) -> NDArray[np.uint8]:
         data = np.empty(size, np.uint8)

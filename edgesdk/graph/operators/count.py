@@ -80,6 +80,10 @@ class CountedBefore:
         self._searched_frame = 0
         self._searched_ns = 0
 
+    @property
+    def expects_objects(self) -> bool:
+        return self._exemptions_left > 0
+
     def expect(self, objects: int) -> None:
         """Sets the number of tracks to exempt. It has no effect after the first frame."""
         if not self._frame_count:
@@ -354,7 +358,7 @@ class ZoneCount:
         self._zone = _Zone(polygon, anchor, confirm)
         self._confirm = confirm
         self._passages = Passages(polygon, anchor)
-        self._stays = Stays()
+        self.stays = Stays()
         self._memory: TrackMemory[_Visitor] = TrackMemory(_Visitor)
         self._bystanders = Bystanders(self._memory, self._catch_up)
 
@@ -383,7 +387,7 @@ class ZoneCount:
         sightings = self._memory.observe(ids, info.capture_mono_ns, context.unobserved_ids)
         observations = self._zone.observations(objects, info, context)
         self._share_entries(objects)
-        self._stays.begin_frame(info, context, is_restarted=self.counted_before.is_restarted)
+        self.stays.begin_frame(info, context, is_restarted=self.counted_before.is_restarted)
 
         inside_ids = []
         passed_ids = []
@@ -402,7 +406,7 @@ class ZoneCount:
 
             has_passed = not visit.inside and self._has_passed(sighting.entry, estimate, info)
             if inside_flags[-1] or has_passed:
-                self._stays.see(
+                self.stays.see(
                     estimate,
                     context,
                     is_confirmed=visit.inside or has_passed,
@@ -421,19 +425,21 @@ class ZoneCount:
 
         entered_ids = self.counted_before.remove_from(list(entered_labels), info, context)
         for track in entered_labels.keys() - entered_ids:
-            self._stays.forget_start(track)
+            self.stays.forget_start(track)
         entered_ids = [
             track for track in entered_ids if context.motion_of(track) is TrackMotion.OWN
         ]
         entries = [{"track_id": track, "label": entered_labels[track]} for track in entered_ids]
         self.totals["total"] += len(entries)
         for track in entered_ids:
-            self._stays.note_entry(track)
+            self.stays.note_entry(track)
 
         inside_ids += self._zone.update_occupants(objects, inside_ids, context) + passed_ids
         fields = {"now": len(inside_ids), **self.totals, "inside": inside_ids, "entries": entries}
-        ended = self._stays.end_frame(context)  # first, because it completes those stays
-        fields["stays"] = [self._stays.seconds_of(track) for track in inside_ids]
+        ended = self.stays.end_frame(  # first, because it completes those stays
+            context, expects_earlier_objects=self.counted_before.expects_objects
+        )
+        fields["stays"] = [self.stays.seconds_of(track) for track in inside_ids]
         return Measurement("zone_count", fields | ended)
 
     def _share_entries(self, objects: list[ObjectEstimate]) -> None:

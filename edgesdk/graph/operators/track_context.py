@@ -73,6 +73,7 @@ class TrackContext(NamedTuple):
         unobserved_ids: The tracks that are absent because only a better model than this frame's
             detects them. They stay as they were.
         motions: The tracks that have been compared with a moving view, by id.
+        follows_loss: Whether frames were lost for seconds since the tracker's last one.
     """
 
     detected_ids: NDArray[np.int64] | None = None
@@ -86,6 +87,7 @@ class TrackContext(NamedTuple):
     undecided: Sequence[tuple[int, int]] = ()
     unobserved_ids: frozenset[int] = frozenset()
     motions: Mapping[int, TrackMotion] = MappingProxyType({})
+    follows_loss: bool = False
 
     def motion_of(self, track: int) -> TrackMotion:
         return self.motions.get(track, TrackMotion.CARRIED if self.view_moves else TrackMotion.OWN)

@@ -20,7 +20,7 @@ from edgesdk.history.store.values import StoredValue, ValueWriter
 from edgesdk.runtime.pipeline.services import Replay, Start
 from edgesdk.runtime.pipeline.stages import Stage
 from edgesdk.runtime.pipeline.stored_values import BY_BOX
-from edgesdk.runtime.pipeline.tracking import MODEL_RANK_KEY, SWEEPING_KEY
+from edgesdk.runtime.pipeline.tracking import KEYS_BEYOND_PIXELS
 from edgesdk.support.durations import format_time
 from edgesdk.support.records import PeerShare, Provenance
 from edgesdk.values import Detections
@@ -106,8 +106,8 @@ class ReplayHistory(BlankHistory, Replay):
 
     def gate(self, camera: str, operator: str, info: FrameInfo) -> bool | None:
         """Returns whether a gate passed a frame; None if that is not stored."""
-        describes_detections = operator.startswith((SWEEPING_KEY, MODEL_RANK_KEY))
-        is_reused = describes_detections or operator in self.gates.get(camera, ())
+        is_beyond_pixels = operator.startswith(KEYS_BEYOND_PIXELS)
+        is_reused = is_beyond_pixels or operator in self.gates.get(camera, ())
         if not is_reused and not self.is_blank(camera, info):
             return None
         return self.stored(camera).gate(camera, operator, info)

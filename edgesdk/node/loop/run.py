@@ -77,8 +77,9 @@ def run(
         video: An ``.mp4`` file that receives every frame of the source with its results drawn in.
         every_frame: Also yield the frames that sampling or a gate skips.
         fps: The frame rate of images and arrays. By default it is that of the application's slowest
-            ``sample()``, which then skips none of them, or else 25. With *live*, the rate is
-            measured instead. It also replaces the rate that raw H.264 or H.265 files state.
+            ``sample()``, which then skips none of them, or else 25. Speeds and stays then have no
+            value. With *live*, the rate is measured instead. It also replaces the rate that raw
+            H.264 or H.265 files state.
         progress: Print the progress of long files and downloads to standard error.
         live: Whether an iterable of arrays is a camera. If so, each frame gets the time of its
             arrival, the deadline applies, and a generator is closed when the loop ends. By default
@@ -358,7 +359,7 @@ class _Loop:
             images, folder / "frames", self.fps, self.check_video, video_fps, self.array_format
         )
         resources.callback(self.feeder.close)
-        return self.feeder.uri
+        return self.feeder.uri if self.is_fps_given else f"{self.feeder.uri}&assumed=1"
 
     def _start_node(
         self,

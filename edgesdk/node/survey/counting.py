@@ -6,7 +6,8 @@ That node has no history, cluster or notifications, and its state is deleted at 
 from __future__ import annotations
 
 import time
-from collections.abc import Generator, Sequence
+from collections import Counter
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import ExitStack, closing
 from datetime import datetime
 from pathlib import Path
@@ -20,6 +21,8 @@ from edgesdk.capture.status import END_OF_FILE
 from edgesdk.config import Config
 from edgesdk.errors import CaptureError, EdgeError
 from edgesdk.graph import Application
+from edgesdk.graph.operators.count import ZoneCount
+from edgesdk.graph.operators.objects.stays import lost_stays
 from edgesdk.history.counts.logs import HOUR_US
 from edgesdk.history.counts.periods import ReportPeriods
 from edgesdk.history.counts.report import CountReport, merge_counts
@@ -32,6 +35,7 @@ from edgesdk.node.recount.report import CameraRecount, report_of
 from edgesdk.node.running import start_node
 from edgesdk.node.survey.videos import TOLERANCE_NS, SurveyVideo, without_gaps
 from edgesdk.runtime.models.manager import Progress
+from edgesdk.runtime.pipeline.stages import StageGraph
 from edgesdk.support.records import encode
 from edgesdk.support.time_units import MICROSECOND, SECOND
 
@@ -93,6 +97,7 @@ class SurveyCounter:
 
             dated_position = -1
             offset_ns = 0  # from the node's clock to the filming of that video
+            last_record = None
             for record in running.results():
                 mono_ns = record["captured"]["mono_ns"]
                 position = 0
@@ -109,7 +114,12 @@ class SurveyCounter:
                         self._incarnation += 1
                     dated_position, offset_ns = position, new_offset_ns
                 yield mono_ns + offset_ns, record
+                last_record = record
 
+            if last_record is not None:
+                graph = running.node.feeds[camera].pipeline.graph
+                for record in _with_open_stays(last_record, graph):
+                    yield mono_ns + offset_ns, record
             if played is not None:
                 played.update()
             status = running.node.feeds[camera].status
@@ -154,6 +164,17 @@ class SurveyCounter:
         for output, log in logs_of(results, hour, [hour]).items():
             self._recount.add(app, output, hour_us, log)
         results.clear()
+
+
+def _with_open_stays(last_record: dict[str, Any], graph: StageGraph) -> Iterator[dict[str, Any]]:
+    """Yields a record for each zone of *graph* that ends its open stays, without a length."""
+    for app, output, index in graph.named_stages():
+        zone = graph.stages[index].step
+        if isinstance(zone, ZoneCount) and zone.stays.open_stays:
+            ended = lost_stays(Counter(zone.stays.open_stays).elements())
+            value = {"type": "zone_count", "now": 0, **zone.totals, "inside": [], "entries": []}
+            value |= {"stays": [], "exits": [], "unmeasured": ended}
+            yield {**last_record, "app": app, "state": "ok", "outputs": {output: value}}
 
 
 def _open(

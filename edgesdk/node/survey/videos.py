@@ -123,10 +123,11 @@ def _probe(source: Source) -> tuple[int, float, str]:
     """Returns a video's duration, its frame rate, and its container's creation time or ""."""
     with closing(FFmpegReader(source, qp=False)) as reader:
         frame = next(iter(reader), None)
+        has_own_rate = reader.raw_rate is not None
     if frame is None:
         raise CaptureError(f"{source.location}: no frame can be decoded; leave this file out")
     fps = frame.frame_rate or DEFAULT_FPS
-    counts_frames = bool(source.fps) or has_raw_suffix(source.location)
+    counts_frames = bool(source.fps) or has_own_rate or has_raw_suffix(source.location)
 
     with open_container(source) as container:
         stream = container.streams.best("video")

@@ -40,6 +40,7 @@ _RESET_POLL_S = 0.1
 _MAX_TOTALS = 20_000  # bounds what peers can add
 
 _Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 53)]
+_OpenStays = Annotated[int, msgspec.Meta(ge=0, le=1 << 16)]  # each becomes an item of a record
 
 
 class TotalName(NamedTuple):
@@ -59,7 +60,8 @@ class Total(msgspec.Struct, kw_only=True):
 
     *now* is the number of objects that were in its view or zone last. *resets* counts how often it
     was set to 0. *day_counts* are those of the local day that began at the Unix time *day*; a reset
-    leaves them. A tracker's total has no counts, but only *now*.
+    leaves them. A tracker's total has no counts, but only *now*. *open_stays* counts the stays in
+    its zone that had not ended, by class.
     """
 
     name: TotalName
@@ -69,6 +71,7 @@ class Total(msgspec.Struct, kw_only=True):
     resets: _Count = 0
     day: _Count = 0
     day_counts: dict[str, _Count] = {}
+    open_stays: dict[str, _OpenStays] = {}
 
     def on_day(self, day: int) -> Mapping[str, int]:
         """Returns the counts of the day that began at *day*, unless a later one has begun."""
@@ -172,17 +175,22 @@ class TotalsStore:
         now: int,
         at_s: float | None = None,
         created_ns: float = math.inf,
+        open_stays: dict[str, int] | None = None,
     ) -> Mapping[str, int]:
-        """Adds *increments*, by field, to the total *name*, notes *now*, and returns its counts.
+        """Adds *increments*, by field, to the total *name*, notes *now* and *open_stays*, and
+        returns its counts.
 
         With the Unix time *at_s*, they also count for that day. *created_ns* is the monotonic time
         at which their frame entered the pipeline.
         """
+        open_stays = open_stays or {}
         with self._lock:
             total = self._totals.get(name)
             if total is not None and created_ns < self._merged_ns.get(name, 0):
-                now = total.now  # a node that thaws finishes frames older than its successor's
-            if total is not None and total.now == now and not any(increments.values()):
+                # A node that thaws finishes frames older than its successor's.
+                now, open_stays = total.now, total.open_stays
+            is_same = total is not None and (total.now, total.open_stays) == (now, open_stays)
+            if total is not None and is_same and not any(increments.values()):
                 return total.counts
 
             previous = {} if total is None else total.counts
@@ -192,7 +200,9 @@ class TotalsStore:
                 day = start_of_day(at_s)
                 day_counts = _incremented(total.on_day(day), increments)
                 total = msgspec.structs.replace(total, day=day, day_counts=day_counts)
-            self._totals[name] = msgspec.structs.replace(total, counts=counts, now=now)
+            self._totals[name] = msgspec.structs.replace(
+                total, counts=counts, now=now, open_stays=open_stays
+            )
         self._loop.wake()
         return counts
 

@@ -111,6 +111,7 @@ class CameraPipeline:
         """Put the inputs of each stateful stage into capture order, by stage index."""
         self._tasks: dict[int, FrameTask] = {}  # the frames in flight by key, oldest first
         self._counting = Counting(graph, services, totals)
+        self.tracking = self._counting.tracking
         for app, stream in result_streams.items():  # a dead camera has no first frame to show them
             stream.last_outputs = stream.last_outputs or self._counting.stored_outputs(app)
         self._failures = StageFailures(services.name, graph.camera, clock)
@@ -180,9 +181,12 @@ class CameraPipeline:
         if not self.lossless:
             self.graph.expect_motion(info.capture_mono_ns)
         active, values = self.graph.select(info, view, self._services.history)
+        is_blind = detector is not None and camera_detections_of(view) is None
         for counter, rates in self._count_rates(active.gated_counters):
             rates.hold(counter, info)
+            is_blind |= rates.is_frozen
         active = self.ladders.thinned(active, info.capture_mono_ns)
+        self.tracking.note_arrival(active, info, is_blind=is_blind)
 
         # Firmware may use another clock; the deadline then counts from now.
         available_ns = info.capture_mono_ns + delay_ns
@@ -191,7 +195,7 @@ class CameraPipeline:
         pending_results = self._apply_verdicts(active.requested, info, started_ns)
 
         if active.stages:
-            self._counting.observe(active.stages, view, info)
+            self.tracking.observe(active.stages, view, info)
             self._start_task(
                 info, view, now_ns, started_ns, pending_results, active.stages, values, lease
             )
@@ -274,15 +278,18 @@ class CameraPipeline:
                 needed_frames = min(frames, periods_between(after_ns, before_ns, fps))
             if needed_frames:
                 stream.channel.drop_unseen(needed_frames, reason)
+                self.tracking.note_loss()
             stream.channel.skip_unseen(frames - needed_frames)
 
     def count_lost(self, frames: int) -> None:
         """Counts *frames* of the ring that this node has not read."""
+        self.tracking.note_loss()
         for stream in self.result_streams.values():
             stream.channel.lose(frames, "overrun")
 
     def reject(self, info: FrameInfo, reason: str) -> None:
         """Fails a frame whose pixels cannot be read, for every application."""
+        self.tracking.note_loss()
         now_ns = self._clock()
         missing = Missing(End("failed", f"{self._services.name}: {reason}"[:MAX_REASON_LENGTH]))
 

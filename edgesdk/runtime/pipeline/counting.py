@@ -9,8 +9,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from edgesdk.graph.frames import FrameInfo, FrameView
-from edgesdk.graph.operators.count import TrackCount
+from edgesdk.graph.operators.count import TrackCount, ZoneCount
 from edgesdk.graph.operators.line_count import LineCount
 from edgesdk.graph.operators.presence import PresentBefore
 from edgesdk.graph.operators.track_context import TrackContext
@@ -39,7 +38,7 @@ class Counting:
         self, graph: StageGraph, services: PipelineServices, totals: TotalsStore | None
     ) -> None:
         self._graph = graph
-        self._tracking = Tracking(graph, services.history, has_totals=totals is not None)
+        self.tracking = Tracking(graph, services.history, has_totals=totals is not None)
         self._totals = totals
         self._total_names = {} if totals is None else total_names(graph)  # by counter
         self._presence_names = {} if totals is None else _presence_names(graph, self._total_names)
@@ -50,7 +49,7 @@ class Counting:
 
     def take_over(self, previous: Counting) -> None:
         """Inherits from the pipeline that this one replaces. Call it after the stages have."""
-        self._tracking.take_over(previous._tracking)
+        self.tracking.take_over(previous.tracking)
         for stage, previous_stage in self._graph.common_stages(previous._graph):
             if previous_stage.index in previous._present_before:
                 self._present_before[stage.index] = previous._present_before[previous_stage.index]
@@ -66,16 +65,12 @@ class Counting:
                     outputs[name.output] = Measurement(name.kind, total.counts).to_json()
         return outputs
 
-    def observe(self, stages: Sequence[Stage], view: FrameView, info: FrameInfo) -> None:
-        """Examines a frame before it enters *stages*."""
-        self._tracking.observe(stages, view, info)
-
     def run(self, task: FrameTask, stage: Stage, inputs: Sequence[Any]) -> Any:
         """Runs any built-in *stage*, and returns its value."""
         if stage.index in self._total_names and isinstance(stage.step, CounterWithTotals):
             value: Any = self._count_with_totals(task, stage, stage.step, inputs)
         else:
-            value = self._tracking.run(stage, inputs, task)
+            value = self.tracking.run(stage, inputs, task)
 
         if len(task.crossings.get(stage.index, ())) > 1:
             self._give_own_origins(task, stage, value)
@@ -131,14 +126,16 @@ class Counting:
             self._load_totals(counter, first_name)
 
         old_totals = dict(counter.totals)
-        measurement: Measurement = self._tracking.run(stage, inputs, task)
+        measurement: Measurement = self.tracking.run(stage, inputs, task)
         increments = {field: total - old_totals[field] for field, total in counter.totals.items()}
 
         objects_present = measurement.fields.get("now", 0)
         capture_s = task.info.capture_utc_ns / SECOND
-        self._totals.add(first_name, increments, objects_present, capture_s, task.created_ns)
+        open_stays = counter.stays.open_stays if isinstance(counter, ZoneCount) else None
+        change = increments, objects_present, capture_s, task.created_ns, open_stays
+        self._totals.add(first_name, *change)
         for name in other_names:
-            counts = self._totals.add(name, increments, objects_present, capture_s, task.created_ns)
+            counts = self._totals.add(name, *change)
             if counts != counter.totals:
                 value = Measurement(name.kind, {**measurement.fields, **counts})
                 task.output_totals[name.app, name.output, stage.index] = value
@@ -152,6 +149,8 @@ class Counting:
         if total is not None and not isinstance(counter, LineCount):
             # The objects that were present when the totals were stored are already counted.
             counter.counted_before.expect(total.now)
+        if total is not None and isinstance(counter, ZoneCount):
+            counter.stays.inherit(total.open_stays)
 
     def _store_imported_totals(self, names: Sequence[TotalName], totals: Mapping[str, int]) -> None:
         """Replaces the stored totals by *totals* from another node, which has counted meanwhile."""

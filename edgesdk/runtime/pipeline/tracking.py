@@ -6,6 +6,7 @@ stored like a gate's decisions, under the keys below, so that a recount sees the
 
 from __future__ import annotations
 
+import logging
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -15,12 +16,15 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 
 from edgesdk.graph.counting.crossings import CrossingsByApp, CrossingValues, LineFrame
+from edgesdk.graph.counting.lost_frames import LostFrames
+from edgesdk.graph.counting.untimed import without_speeds, without_stays
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.bytetrack import ByteTrack
 from edgesdk.graph.operators.count import TrackCount, ZoneCount
 from edgesdk.graph.operators.line_count import LineCount
 from edgesdk.graph.operators.objects.crowd import Crowd
 from edgesdk.graph.operators.objects.own_motion import SPEED_LEVELS, OwnMotion, speed_level
+from edgesdk.graph.operators.objects.stays import GRACE_NS
 from edgesdk.graph.operators.rotation import rotated_context, rotated_detections, rotated_frame
 from edgesdk.graph.operators.track_context import NO_CONTEXT, TrackContext
 from edgesdk.graph.operators.view_motion import ViewMotion
@@ -29,7 +33,9 @@ from edgesdk.values import Detections, Measurement
 
 if TYPE_CHECKING:
     from edgesdk.graph.plan import PlannedOperator, PlannedRung
-    from edgesdk.runtime.pipeline.stages import Stage, StageGraph
+    from edgesdk.runtime.pipeline.stages import ActiveStages, Stage, StageGraph
+
+log = logging.getLogger(__name__)
 
 VIEW_MOVES_KEY = "view moves"
 """Stored for each frame whose view moves. The value is whether that is a pan."""
@@ -44,6 +50,12 @@ NO_TOTALS_KEY = "no totals"
 MODEL_RANK_KEY = "model rank"
 """Begins the key that is stored for each frame which a better model of a list has analysed. The
 rank and the detector's id follow."""
+LOSS_KEY = "follows loss"
+"""Stored for each analysed frame before which frames were lost for seconds."""
+ASSUMED_RATE_KEY = "assumed rate"
+"""Stored for each analysed frame whose time comes from an assumed frame rate."""
+KEYS_BEYOND_PIXELS = SWEEPING_KEY, MODEL_RANK_KEY, LOSS_KEY, ASSUMED_RATE_KEY
+"""Begin the keys that a replay cannot derive from the video."""
 
 CounterWithTotals = TrackCount | ZoneCount | LineCount
 
@@ -77,6 +89,9 @@ class Tracking:
     If *history* is a replay, trackers and counters begin anew wherever they did live.
     *has_totals* is whether live counters continue from stored totals. The value of a line that
     applications share has the origins of *app*, or else of the first.
+
+    Attributes:
+        has_assumed_rate: Whether the times of live frames come from an assumed frame rate.
     """
 
     def __init__(
@@ -93,6 +108,10 @@ class Tracking:
         self._has_totals = has_totals
         self._has_trackers = bool(trackers_in(graph))
         self._incarnation: int | None = None
+        self.has_assumed_rate = False
+        self._has_withheld_values = False
+        self._lost_frames = {stage.index: LostFrames() for stage, _ in trackers_in(graph)}
+        self._last_arrival_ns = 0
 
         # By stage index, in a replay.
         self._last_frames: dict[int, FrameInfo] = {}
@@ -117,6 +136,8 @@ class Tracking:
         """Inherits from the pipeline that this one replaces. Call it after the stages have."""
         self._incarnation = previous._incarnation
         for stage, previous_stage in self._graph.common_stages(previous._graph):
+            if stage.index in self._lost_frames and previous_stage.index in previous._lost_frames:
+                self._lost_frames[stage.index] = previous._lost_frames[previous_stage.index]
             if stage.index in self._line_names:
                 values = previous._crossing_values[previous._groups[previous_stage.index][0].index]
                 self._crossing_values[self._groups[stage.index][0].index] = values
@@ -129,6 +150,22 @@ class Tracking:
             for previous_stage, previous_tracker in trackers_in(previous._graph):
                 if stage.planned.applications & previous_stage.planned.applications:
                     tracker.continue_ids(previous_tracker)
+
+    def note_arrival(self, active: ActiveStages, info: FrameInfo, *, is_blind: bool) -> None:
+        """Notes any live frame with its *active* stages. One that *is_blind* shows nothing new,
+        whatever happens in view."""
+        self._last_arrival_ns = info.capture_mono_ns
+        for index, lost_frames in self._lost_frames.items():
+            if is_blind or self._graph.stages[index] in active.stages:
+                lost_frames.expect(info.capture_mono_ns)
+            elif any(counter.tracker == index for counter in active.gated_counters):
+                lost_frames.hold()
+
+    def note_loss(self) -> None:
+        """Notes that frames after the last arrival have not reached the node."""
+        if self._last_arrival_ns:
+            for lost_frames in self._lost_frames.values():
+                lost_frames.expect(self._last_arrival_ns + 1)
 
     def observe(self, stages: Sequence[Stage], view: FrameView, info: FrameInfo) -> None:
         """Notes a new incarnation and the view's motion, before a frame enters *stages*."""
@@ -164,9 +201,26 @@ class Tracking:
         is_positional = not stage.own and stage.planned.kind in _POSITIONAL_KINDS
         degrees = self._rotation(frame.info) if is_positional else 0
         contexts = [frame.contexts[stage.tracker]] if stage.tracker in frame.contexts else []
+        if is_positional and stage.planned.kind == "speed" and self._is_untimed(frame.info):
+            self._warn_of_assumed_rate()
+            return inputs[0].with_attribute(stage.planned.params["name"], (None,) * len(inputs[0]))
         if not degrees:
             return stage.run(inputs, frame.info, *contexts)
         return _run_rotated(stage, inputs[0], frame.info, degrees, *contexts)
+
+    def _is_untimed(self, info: FrameInfo) -> bool:
+        return self.has_assumed_rate or (
+            self._replay is not None and bool(self._stored(ASSUMED_RATE_KEY, info))
+        )
+
+    def _warn_of_assumed_rate(self) -> None:
+        if not self._has_withheld_values:
+            self._has_withheld_values = True
+            log.warning(
+                "camera %s: speeds and stays have no value, because the frame rate is only "
+                "assumed; pass the true rate as fps=N to edge.run, or add ?fps=N to a video's path",
+                self._graph.camera,
+            )
 
     def _model_rank(self, detector: PlannedOperator | None, frame: TrackedFrame) -> int:
         """Returns which model of the list of *detector* has analysed *frame*; 0 for the last."""
@@ -202,7 +256,10 @@ class Tracking:
 
         measurement: Measurement = stage.run([tracks], info, context, crowd)
         self._occupants[stage.index] = measurement.fields.get("now", 0)
-        return measurement
+        if isinstance(stage.step, TrackCount) or not self._is_untimed(info):
+            return measurement
+        self._warn_of_assumed_rate()
+        return without_stays(measurement)
 
     def _cross(
         self,
@@ -223,6 +280,9 @@ class Tracking:
                 found[stage.index] = LineFrame(crossings, self._line_names[stage.index], ground)
         first = self._groups[line.index][0].index
         values = self._crossing_values[first].step(list(found.values()), info, context)
+        if any(line.ground for line in found.values()) and self._is_untimed(info):
+            self._warn_of_assumed_rate()
+            values = [{app: without_speeds(each[app]) for app in each} for each in values]
         return dict(zip(found, values, strict=True))
 
     def _crowd(
@@ -264,6 +324,8 @@ class Tracking:
             stage.step.totals = previous.totals
         if isinstance(stage.step, TrackCount | ZoneCount) and start is Start.RESTART:
             stage.step.counted_before.expect(self._occupants.get(stage.index, 0))
+        if isinstance(stage.step, ZoneCount):
+            stage.step.stays.inherit(previous.stays.open_stays)
 
     def _context(self, stage: Stage, tracks: Detections, frame: TrackedFrame) -> TrackContext:
         """Returns the context of the tracker in *stage*, which has just returned *tracks*."""
@@ -271,6 +333,10 @@ class Tracking:
         context = stage.step.context
         if self._is_sweeping(frame):
             context = context._replace(is_searching=True)
+        if self._follows_loss(stage, frame.info):
+            context = context._replace(follows_loss=True)
+        if self.has_assumed_rate:
+            self._keep(ASSUMED_RATE_KEY, frame.info, True)
 
         view_motion = self._view_motions.get(stage.index)
         if view_motion is None:
@@ -288,6 +354,14 @@ class Tracking:
         if motions := self._own_motions[stage.index].step(tracks, info, view_speed):
             context = context._replace(motions=motions)
         return context if is_pan is None else context._replace(view_moves=True, is_pan=is_pan)
+
+    def _follows_loss(self, tracker: Stage, info: FrameInfo) -> bool:
+        if self._replay is not None:
+            return bool(self._stored(LOSS_KEY, info))
+        follows_loss = self._lost_frames[tracker.index].analyse(info.capture_mono_ns) >= GRACE_NS
+        if follows_loss:
+            self._keep(LOSS_KEY, info, True)
+        return follows_loss
 
     def _keep_view_speed(self, speed: float, info: FrameInfo) -> float:
         """Stores *speed*, and returns it as a recount will read it."""

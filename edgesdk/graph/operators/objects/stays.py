@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -9,11 +11,15 @@ from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.operators.track_context import ObjectEstimate, TrackContext, TrackMotion
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
-_GRACE_NS = 2500 * MILLISECOND
+GRACE_NS = 2500 * MILLISECOND
+"""An object may be absent for this long within its stay, and so may the frames."""
 # Frames that are further apart were held by a gate, so the object had not moved between them.
 _MAX_FRAME_INTERVAL_NS = SECOND
-# After a pan or a reconnection, the objects that were inside all along reappear within this time.
+_HELD_MISS_NS = 300 * MILLISECOND  # the least absence that a frame after held ones shows
+# After a pan or a gap, the objects that were inside all along reappear within this time.
 _REAPPEARANCE_NS = SECOND
+# The tracker confirms a file's first objects at once, so only a missed detection delays them.
+_FILE_REAPPEARANCE_NS = 100 * MILLISECOND
 
 
 @dataclass(slots=True)
@@ -22,8 +28,10 @@ class _Stay:
 
     Attributes:
         absent_ns: Since when it has been outside or unseen; None while it is inside.
+        missed_ns: The part of that time which analysed frames have shown.
         is_confirmed: Whether the counter has confirmed that it entered.
-        has_start: False if it may have been inside before it was first seen.
+        has_start: False if it may have been inside before it was first seen, or another object may
+            have taken its place.
         has_end: False if the view has moved or was lost since it was last seen.
         is_carried: Whether only a pan has brought it inside, so that it has not entered.
     """
@@ -32,6 +40,7 @@ class _Stay:
     first_ns: int
     last_ns: int
     absent_ns: int | None = None
+    missed_ns: int = 0
     is_confirmed: bool = False
     has_start: bool = True
     has_end: bool = True
@@ -46,22 +55,37 @@ class Stays:
     """Follows the tracks of one zone. In each frame, call :meth:`begin_frame`, then :meth:`see` for
     the tracks inside, and then :meth:`end_frame`.
 
-    A stay ends once its object has been outside or unseen for 2.5 s. It has no length if its start
-    or end was not in view, because the counter began later, or because of a reconnection or a pan.
-    A video file is measured from its first frame.
+    A stay ends once its object has been outside or unseen for 2.5 s. It has a length only if its
+    start and its end were both seen. Neither is seen during a pan, before the first frame, or in a
+    *gap*: 2.5 s in which no frame was analysed or held by a gate.
     """
 
     def __init__(self) -> None:
         self._stays: dict[int, _Stay] = {}
+        self._inherited_labels: list[str] = []  # of an earlier counter's open stays
         self._ended: list[tuple[int, _Stay]] = []  # with this frame
         self._seen_ids: set[int] = set()  # inside, in this frame
         self._info: FrameInfo | None = None
         self._now_ns = 0
         self._previous_ns = 0
-        self._was_held = False
         self._interval_ns = 0  # between two frames, unless a gate holds them
-        self._interrupted_ns: int | None = None
+        self._capture_interval_ns = 0.0  # between two of the source's frames
+        self._settled_ns = _FILE_REAPPEARANCE_NS  # an object that appears later has come in
         self._is_starting = False  # until the detector has searched the whole view once
+
+    @property
+    def open_stays(self) -> dict[str, int]:
+        """Returns how many stays of each class have begun, and have yet to be reported."""
+        counts = Counter(self._inherited_labels)
+        for stay in self._stays.values():
+            if stay.is_confirmed and not stay.is_carried:
+                counts[stay.label] += 1
+        return dict(counts)
+
+    def inherit(self, open_stays: Mapping[str, int]) -> None:
+        """Takes over the *open_stays* of an earlier counter. No effect after the first frame."""
+        if self._info is None:
+            self._inherited_labels = list(Counter(open_stays).elements())
 
     def begin_frame(self, info: FrameInfo, context: TrackContext, *, is_restarted: bool) -> None:
         """Begins a frame. The counter *is_restarted* if it continues the work of an earlier one."""
@@ -75,40 +99,52 @@ class Stays:
             self._interval_ns = elapsed_ns
         elif elapsed_ns > 0 and not self._interval_ns:
             self._interval_ns = _MAX_FRAME_INTERVAL_NS
-
-        # A gate holds frames that have arrived. In a stream that froze, the object was unseen.
-        captured = 0 if previous is None else info.sequence - previous.sequence
-        captured_ns = captured * SECOND / info.frame_rate if info.frame_rate else 0
-        self._was_held = elapsed_ns - captured_ns < _GRACE_NS
-
         if elapsed_ns > _MAX_FRAME_INTERVAL_NS:
             self._end_absent_stays()
 
         has_reconnected = previous is not None and previous.incarnation != info.incarnation
-        if has_reconnected and not 0 <= elapsed_ns < _GRACE_NS:  # another object may be there now
+        if has_reconnected:
+            is_gap = not 0 <= elapsed_ns < GRACE_NS
+        else:
+            has_stalled = previous is not None and self._has_stalled(previous, info)
+            is_gap = has_stalled or (context.follows_loss and elapsed_ns >= GRACE_NS)
+        if is_gap:  # another object may be there now
             for stay in self._stays.values():
-                stay.first_ns = stay.last_ns = self._now_ns
                 stay.has_start = False
+                if has_reconnected:
+                    stay.first_ns = stay.last_ns = self._now_ns
 
         if previous is None:
             begins_file = info.capture_mono_ns - info.origin_ns < _REAPPEARANCE_NS
             self._is_starting = is_restarted or not begins_file
         elif not context.is_searching:
             self._is_starting = False
-        if has_reconnected or context.view_moves or self._is_starting:
-            self._interrupted_ns = self._now_ns
+
+        if is_gap or has_reconnected or context.view_moves or self._is_starting:
+            self._settled_ns = self._now_ns + _REAPPEARANCE_NS
             for track, stay in self._stays.items():
                 is_carried = context.motion_of(track) is not TrackMotion.OWN
                 if stay.absent_ns is None and (has_reconnected or is_carried):
                     stay.has_end = False
 
+    def _has_stalled(self, previous: FrameInfo, info: FrameInfo) -> bool:
+        """Returns whether the source has paused. It numbers even the frames that a gate holds."""
+        elapsed_ns = info.capture_mono_ns - previous.capture_mono_ns
+        captured = max(info.sequence - previous.sequence, 1)
+        # A camera may be slower than it declares, as at night.
+        declared_ns = SECOND / info.frame_rate if info.frame_rate else 0
+        interval_ns = max(declared_ns, self._capture_interval_ns or elapsed_ns / captured)
+        if elapsed_ns - captured * interval_ns >= GRACE_NS:
+            return True
+        self._capture_interval_ns = elapsed_ns / captured
+        return False
+
     def _end_absent_stays(self) -> None:
         """Ends the stays of objects that had left before a gate closed, since the next object on
-        that spot may get their track. One that a single frame has missed may still be there."""
+        that spot may get their track. One that a few frames have missed may still be there."""
         for track, stay in list(self._stays.items()):
-            if stay.absent_ns is None or self._now_ns - stay.absent_ns < _GRACE_NS:
-                continue
-            if self._previous_ns - stay.absent_ns > _MAX_FRAME_INTERVAL_NS:
+            is_absent = stay.absent_ns is not None and self._now_ns - stay.absent_ns >= GRACE_NS
+            if is_absent and stay.missed_ns > _MAX_FRAME_INTERVAL_NS:
                 self._ended.append((track, self._stays.pop(track)))
 
     def see(
@@ -130,10 +166,8 @@ class Stays:
             if arrival and began_inside and self._info:
                 first_ns -= max(self._info.capture_mono_ns - arrival.first_ns, 0)
             stay = self._stays[estimate.track] = _Stay(estimate.label, first_ns, self._now_ns)
-            since_ns = self._interrupted_ns
-            is_calm = since_ns is None or first_ns - since_ns > _REAPPEARANCE_NS
             outruns_view = is_own_motion and estimate.track in context.motions
-            stay.has_start = is_calm or outruns_view
+            stay.has_start = first_ns > self._settled_ns or outruns_view
             stay.is_carried = not is_own_motion
 
         self._seen_ids.add(estimate.track)
@@ -141,6 +175,7 @@ class Stays:
         if is_confirmed:  # so that an exit has the last length that was reported inside
             stay.last_ns = self._now_ns
         stay.absent_ns = None
+        stay.missed_ns = 0
         stay.is_confirmed |= is_confirmed
         stay.has_end |= is_own_motion
 
@@ -150,25 +185,40 @@ class Stays:
             self._stays[track].is_carried = False
 
     def forget_start(self, track: int) -> None:
-        """Notes that *track* was inside before a restart."""
-        if track in self._stays:
-            self._stays[track].has_start = False
+        """Notes that *track* was inside before a restart, so that it continues a stay from then."""
+        stay = self._stays.get(track)
+        if stay is None:
+            return
+        stay.has_start = False
+        labels = self._inherited_labels
+        if labels:
+            labels.remove(stay.label if stay.label in labels else labels[0])
 
     def seconds_of(self, track: int) -> float:
         """Returns for how long *track* is known to have been inside so far."""
         return self._stays[track].seconds if track in self._stays else 0.0
 
-    def end_frame(self, context: TrackContext) -> dict[str, list[dict[str, Any]]]:
+    def end_frame(
+        self, context: TrackContext, *, expects_earlier_objects: bool
+    ) -> dict[str, list[dict[str, Any]]]:
         """Returns the stays that end with this frame: ``exits`` with a length, and ``unmeasured``
-        without one."""
+        without one. The inherited ones end once the counter no longer *expects_earlier_objects*."""
+        shown_ns = self._now_ns - self._previous_ns
+        is_after_hold = shown_ns >= GRACE_NS and self._interval_ns < _MAX_FRAME_INTERVAL_NS
+        if shown_ns > _MAX_FRAME_INTERVAL_NS:
+            shown_ns = max(self._interval_ns, _HELD_MISS_NS)
+
         for track, stay in list(self._stays.items()):
             if track in self._seen_ids or track in context.unobserved_ids:
                 continue
             if stay.absent_ns is None:
                 stay.absent_ns = max(self._now_ns - self._interval_ns, self._previous_ns)
-                if self._was_held and stay.last_ns == self._previous_ns:  # it stood there meanwhile
+                if stay.last_ns == self._previous_ns:  # it stood there while a gate held the frames
                     stay.last_ns = stay.absent_ns
-            if not stay.is_confirmed or self._now_ns - stay.absent_ns >= _GRACE_NS:
+            elif is_after_hold and stay.missed_ns <= shown_ns:
+                stay.has_end = False  # no motion has shown when it left
+            stay.missed_ns += shown_ns
+            if not stay.is_confirmed or stay.missed_ns >= GRACE_NS:
                 self._ended.append((track, self._stays.pop(track)))
 
         exits = []
@@ -180,4 +230,14 @@ class Stays:
             elif stay.is_confirmed and not stay.is_carried:
                 unmeasured.append(record)
         self._ended.clear()
+
+        if not expects_earlier_objects:
+            unmeasured += lost_stays(self._inherited_labels)
+            self._inherited_labels.clear()
         return {"exits": exits, "unmeasured": unmeasured}
+
+
+def lost_stays(labels: Iterable[str]) -> list[dict[str, Any]]:
+    """Returns items of ``unmeasured`` for stays whose tracker has ended. Their ids are negative,
+    because a new tracker's tracks may have the former ones."""
+    return [{"track_id": -number, "label": label} for number, label in enumerate(labels, 1)]
