@@ -56,7 +56,9 @@ def model_of(cards: Any) -> int:
 def test_a_spike_is_carried_by_the_others(cluster: Cluster, busy: Agent) -> None:
     places = where(wait_until_served(busy, 0.9))
     assert places["busy"] > 3
-    assert len(places) >= 3
+    assert len(places) >= 2
+    # One peer can carry 97 % of the frames, so any 30 results may lack a second one.
+    wait_for(lambda: len(where(busy.records())) >= 3, "a second peer works for busy")
     shy = cluster.agents["shy"].records()
     assert where(shy).keys() == {"shy"}, "frames that may not leave their node do not"
     check_ledgers(cluster)
