@@ -10,7 +10,7 @@ No total grows while a camera pans, because objects then enter the view or a zon
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from dataclasses import dataclass, field
 from typing import Annotated, Any
 
@@ -31,7 +31,7 @@ from edgesdk.graph.operators.geometry import (
 )
 from edgesdk.graph.operators.objects.crowd import Bystanders, Crowd, Glimpse
 from edgesdk.graph.operators.objects.passages import Passages, Waypoint, new_path
-from edgesdk.graph.operators.objects.stays import Stays
+from edgesdk.graph.operators.objects.stays import Stays, lost_stays
 from edgesdk.graph.operators.state import (
     MAX_TRACKS,
     Nanoseconds,
@@ -441,6 +441,12 @@ class ZoneCount:
         )
         fields["stays"] = [self.stays.seconds_of(track) for track in inside_ids]
         return Measurement("zone_count", fields | ended)
+
+    def last_measurement(self) -> Measurement:
+        """Returns the value for the end of a video, at which the open stays have no length."""
+        ended = lost_stays(Counter(self.stays.open_stays).elements())
+        lists = {"inside": [], "entries": [], "stays": [], "exits": [], "unmeasured": ended}
+        return Measurement("zone_count", {"now": 0, **self.totals, **lists})
 
     def _share_entries(self, objects: list[ObjectEstimate]) -> None:
         """Gives a rider and the vehicle one entry, even if one of them gets a new track."""

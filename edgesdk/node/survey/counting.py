@@ -6,7 +6,6 @@ That node has no history, cluster or notifications, and its state is deleted at 
 from __future__ import annotations
 
 import time
-from collections import Counter
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import ExitStack, closing
 from datetime import datetime
@@ -22,7 +21,6 @@ from edgesdk.config import Config
 from edgesdk.errors import CaptureError, EdgeError
 from edgesdk.graph import Application
 from edgesdk.graph.operators.count import ZoneCount
-from edgesdk.graph.operators.objects.stays import lost_stays
 from edgesdk.history.counts.logs import HOUR_US
 from edgesdk.history.counts.periods import ReportPeriods
 from edgesdk.history.counts.report import CountReport, merge_counts
@@ -171,9 +169,7 @@ def _with_open_stays(last_record: dict[str, Any], graph: StageGraph) -> Iterator
     for app, output, index in graph.named_stages():
         zone = graph.stages[index].step
         if isinstance(zone, ZoneCount) and zone.stays.open_stays:
-            ended = lost_stays(Counter(zone.stays.open_stays).elements())
-            value = {"type": "zone_count", "now": 0, **zone.totals, "inside": [], "entries": []}
-            value |= {"stays": [], "exits": [], "unmeasured": ended}
+            value = zone.last_measurement().to_json()
             yield {**last_record, "app": app, "state": "ok", "outputs": {output: value}}
 
 

@@ -164,7 +164,7 @@ def test_the_longest_stay_outlasts_a_missed_detection(watched):
 
 
 def test_the_last_stay_is_that_of_an_exit(watched):
-    run = watched([[]] + [[PERSON]] * 12 + [[]] * 30, porch)
+    run = watched([[]] * 5 + [[PERSON]] * 12 + [[]] * 30, porch)
     assert run.activity.measure("door porch last stay") == pytest.approx(1.2, abs=0.25)
 
 

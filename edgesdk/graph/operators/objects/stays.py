@@ -57,7 +57,7 @@ class Stays:
 
     A stay ends once its object has been outside or unseen for 2.5 s. It has a length only if its
     start and its end were both seen. Neither is seen during a pan, before the first frame, or in a
-    *gap*: 2.5 s in which no frame was analysed or held by a gate.
+    gap: 2.5 s in which no frame was analysed or held by a gate.
     """
 
     def __init__(self) -> None:

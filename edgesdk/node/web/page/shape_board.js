@@ -116,7 +116,7 @@ export class ShapeBoard {
       const [[left, top], [right, bottom]] = [this.#inPixels([x1, y1]), this.#inPixels([x2, y2])];
       return `M${left},${top}H${right}V${bottom}H${left}Z`;
     });
-    return svg("path", { class: "blind", d: outlines.join("") });
+    return svg("path", { class: "no-speed", d: outlines.join("") });
   }
 
   #drawGrid() {
