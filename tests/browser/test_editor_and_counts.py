@@ -101,10 +101,10 @@ def test_a_ground_is_marked_checked_moved_and_deleted(page, tabs, shop):
     expect(page.get_by_role("button", name="Save")).to_be_disabled()
 
     drag(page, (0.9, 0.2), (0.4, 0.4))
-    expect(page.locator(".hint").first).to_contain_text("0.5 m by 0.5 m")
+    expect(page.locator("#viewer .hint").first.first).to_contain_text("0.5 m by 0.5 m")
     expect(page.locator(".metres .over")).to_be_visible()
     expect(page.locator(".no-speed").first).to_be_visible()
-    expect(page.locator(".hint")).to_contain_text("too flat for speeds of people")
+    expect(page.locator("#viewer .hint").first).to_contain_text("too flat for speeds of people")
     assert_fits(page)
     rows = (0.2, 0.9, 0, 0), (0.8, 0.9, 3.5, 0), (0.6, 0.4, 3.5, 10), (0.4, 0.4, 0, 10)
     assert save(page, file)["ground"] == near(*rows)

@@ -20,6 +20,8 @@ _MAX_WALKER_FORESHORTENING = 5.0
 _CENTRE = 0.5
 _MIN_DEPTH = 1e-9  # avoids a division by zero at the horizon
 _STEP = 1e-4  # of the frame's height, for derivatives
+_MIN_LENGTH = 1e-13  # of such a step on the ground
+_MAX_SHEAR = 1.4  # of a level camera, 45 degrees beside its axis
 
 
 class GroundMap(NamedTuple):
@@ -52,8 +54,12 @@ class GroundMap(NamedTuple):
         point. *aspect* is the frame's width over its height."""
         steps = np.array([(0, 0), (_STEP / aspect, 0), (0, _STEP)])
         here, right, below = np.split(self.to_ground((steps[:, None] + points).reshape(-1, 2)), 3)
-        sideways = np.maximum(np.hypot(*(right - here).T), _MIN_DEPTH * _STEP)
-        foreshortening = np.hypot(*(below - here).T) / sideways
+        (across_x, across_y), (along_x, along_y) = (right - here).T, (below - here).T
+        along = np.maximum(np.hypot(along_x, along_y), _MIN_LENGTH)
+        # Where the horizon slants or bends, a step to the right also goes into the depth.
+        perpendicular = abs(across_x * along_y - across_y * along_x) / along
+        sideways = np.minimum(np.hypot(across_x, across_y), _MAX_SHEAR * perpendicular)
+        foreshortening = along / np.maximum(sideways, _MIN_LENGTH)
         return np.asarray(WALKING_SPEED * foreshortening / _MAX_WALKER_FORESHORTENING)
 
     def _projected(self, points: Array) -> Array:

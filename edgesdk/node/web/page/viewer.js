@@ -12,7 +12,7 @@ import { WatchSession } from "/watch_session.js";
 
 /** @typedef {import("/watch_draft.js").Shape} Shape */
 
-const BLIND_HINT = "The view is too flat for speeds of people in the red area, and also for those of vehicles at 50 km/h in its darker part.";
+const BLIND_HINT = "The view is too flat for speeds of people in the red area, and also for those of vehicles at 50 km/h where the red is stronger.";
 /** @type {Record<string, string>} */
 const DRAWING_HINTS = {
   line: "Drag to draw the counting line. The arrow shows the direction that counts as in.",
