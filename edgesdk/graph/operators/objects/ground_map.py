@@ -15,8 +15,8 @@ Array = NDArray[np.float64]
 WALKING_SPEED = 1.4  # in metres per second
 # The lower edge of a box jitters by a share of the object's height. On the ground, that grows with
 # the *foreshortening*: how much more ground a pixel covers in depth than sideways. Above this one,
-# the jitter spoils a walker's speed. It is that of a view 11.5 degrees downwards.
-_MAX_WALKER_FORESHORTENING = 5.0
+# the jitter spoils a walker's speed. It is that of a view 14 degrees downwards.
+_MAX_WALKER_FORESHORTENING = 4.2
 _CENTRE = 0.5
 _MIN_DEPTH = 1e-9  # avoids a division by zero at the horizon
 _STEP = 1e-4  # of the frame's height, for derivatives
