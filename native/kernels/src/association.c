@@ -1,6 +1,7 @@
 #include "association.h"
 
 #include "completion.h"
+#include "edges.h"
 #include "extent.h"
 #include "filter.h"
 #include "place.h"
@@ -19,6 +20,13 @@
 #define RETURNED 0.5      /* the lowest IoU of a place with a detection that it does not contain */
 
 #define BETTER_MODEL_WAIT 1.5 /* times the retention: five frames of the slowest camera */
+
+/* See cost_against_lane. */
+#define WRONG_WAY_COST 7.0
+#define SHORTEST_GAP 0.35 /* seconds; after less, the nearest box is the right one */
+#define SMALLEST_JUMP 0.5 /* sizes */
+#define LANE_REACH 0.75   /* widths of a box, to either side of a path */
+#define LANE_SLOPE 0.5    /* of a path; flatter lanes overlap in the image */
 
 enum measure {
     BY_COST,
@@ -95,6 +103,43 @@ static double cost_as_part(const struct matcher *m, int32_t index, const double 
     return CUT_COST + edge_match_cost(track, &m->expected[index], whole, &outline, m->pass.limit);
 }
 
+/* Returns whether `box` is on the straight line along which `other` has come, in its `direction`.
+ */
+static bool is_in_lane(const edge_track *other, struct move direction, const double box[4])
+{
+    struct move offset = centre_move(other->first_box, box);
+    double sideways = offset.x - offset.y * direction.x / direction.y;
+    return fabs(sideways) < LANE_REACH * box_side(box, HORIZONTAL);
+}
+
+/* For a track without a known velocity, or after a gap, the next vehicle is as near as its own. The
+ * paths of the tracked vehicles then show which way the lane runs. This is a cost and not a ban,
+ * because a vehicle may really go the wrong way. People keep to no lanes. */
+static double cost_against_lane(const edge_tracker *tracker, const edge_track *track,
+                                const double box[4])
+{
+    const double *last = track->extent.detected, *velocity = track->filter.velocity;
+    struct move jump = centre_move(last, box);
+    bool keeps_direction = jump.x * velocity[CENTRE_X] + jump.y * velocity[CENTRE_Y] > 0;
+    if (track->unseen_seconds < SHORTEST_GAP || keeps_direction ||
+        !is_longer(jump, SMALLEST_JUMP, last) || !may_be_vehicle(last)) {
+        return 0;
+    }
+
+    int against = 0;
+    for (uint32_t i = 0; i < tracker->count; i++) {
+        const edge_track *other = &tracker->tracks[i];
+        struct move path = centre_move(other->first_box, other->whole_box);
+        bool shows_lane = other->id != 0 && other->label == track->label &&
+                          is_longer(path, 1, other->whole_box) &&
+                          fabs(path.y) > LANE_SLOPE * fabs(path.x);
+        if (shows_lane && (is_in_lane(other, path, last) || is_in_lane(other, path, box))) {
+            against += jump.x * path.x + jump.y * path.y < 0 ? 1 : -1;
+        }
+    }
+    return against > 0 ? WRONG_WAY_COST : 0;
+}
+
 /* Returns a negative number for a pair that may be matched; the lower, the better. */
 static double cost(const void *context, int32_t row, int32_t column)
 {
@@ -104,14 +149,17 @@ static double cost(const void *context, int32_t row, int32_t column)
     if (m->pass.measure != ANY_CLASS && track->label != m->frame->labels[detection]) {
         return 0;
     }
+    const double *box = m->frame->boxes + 4 * detection;
     if (m->pass.measure != BY_COST && m->pass.measure != ALSO_PARTS) {
         return m->pass.limit - overlap(m, track, detection);
     }
 
-    const double *box = m->frame->boxes + 4 * detection;
     double limit = m->pass.limit;
     double as_whole =
         edge_match_cost(track, &m->expected[index], box, &m->detected[detection], limit);
+    if (as_whole < limit) {
+        as_whole += cost_against_lane(m->tracker, track, box);
+    }
     return fmin(as_whole, cost_as_part(m, index, box)) - limit;
 }
 

@@ -37,7 +37,6 @@
 #define PART_EVIDENCE 3.0 /* times the usual evidence, for such a box */
 #define STAYING_SHARE 0.3 /* of a predicted box, within the whole box */
 /* The front or rear of a vehicle has much of its height, unlike a car in front of a bus. */
-#define VEHICLE_ASPECT 0.8
 #define END_HEIGHT 0.55
 /* It also shares edges with the vehicle. These are shares of the vehicle's side. */
 #define END_OFFSET 0.1
@@ -123,10 +122,9 @@ static enum relation relation_of(const double a[4], const double b[4])
     }
     const double *whole = is_larger(a, b) ? a : b;
     const double *part = whole == a ? b : a;
-    bool is_wide = box_side(whole, 0) > VEHICLE_ASPECT * box_side(whole, 1);
     bool is_high = box_side(part, 1) > END_HEIGHT * box_side(whole, 1);
     bool is_nearer = part[BOTTOM] - whole[BOTTOM] > NEARER_OFFSET * box_side(whole, VERTICAL);
-    if (!is_wide || !is_high || is_nearer) {
+    if (!may_be_vehicle(whole) || !is_high || is_nearer) {
         return POSSIBLE_PART;
     }
 
