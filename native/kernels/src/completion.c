@@ -149,7 +149,7 @@ static double newly_hidden_below(const edge_track *track, const edge_tracker_fra
     bool recedes = has_receded(share_of_size(extent, box, HORIZONTAL), height_share);
     if (edge_shrinks_suddenly(track, box)) {
         bool moves_away = extent->ground_velocity < 0 && moves_in_depth(track);
-        return recedes && moves_away ? 0 : hidden;
+        return moves_away && (recedes || may_leave_at_top(track, frame, box)) ? 0 : hidden;
     }
 
     /* A gradual loss is a cut only if the object's own motion cannot explain it. */
