@@ -3,8 +3,9 @@
 file(GLOB kernel_sources CONFIGURE_DEPENDS src/*.c)
 set(tracker_sources ${kernel_sources})
 set(tracker_files
-  "/(assignment|association|completion|confirmation|extent|filter|place|similarity|tracker)\\.c$")
-list(FILTER tracker_sources INCLUDE REGEX ${tracker_files})
+  assignment association completion confirmation departure extent filter place similarity tracker)
+list(JOIN tracker_files "|" tracker_files)
+list(FILTER tracker_sources INCLUDE REGEX "/(${tracker_files})\\.c$")
 
 # Built only for targets that link it, so a build of the library alone skips it.
 add_library(edge_kernels STATIC EXCLUDE_FROM_ALL ${kernel_sources})

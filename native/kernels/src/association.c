@@ -1,6 +1,7 @@
 #include "association.h"
 
 #include "completion.h"
+#include "departure.h"
 #include "edges.h"
 #include "extent.h"
 #include "filter.h"
@@ -150,6 +151,9 @@ static double cost(const void *context, int32_t row, int32_t column)
         return 0;
     }
     const double *box = m->frame->boxes + 4 * detection;
+    if (track->misses > 0 && edge_is_newcomer(track, m->frame, box)) {
+        return 0;
+    }
     if (m->pass.measure != BY_COST && m->pass.measure != ALSO_PARTS) {
         return m->pass.limit - overlap(m, track, detection);
     }

@@ -1,6 +1,7 @@
 /* The life of tracks: they are predicted, updated or started, confirmed, and forgotten. */
 #include "association.h"
 #include "confirmation.h"
+#include "departure.h"
 #include "edges.h"
 #include "extent.h"
 #include "filter.h"
@@ -78,7 +79,8 @@ static bool has_ended(const edge_tracker *tracker, const edge_track *track,
     }
     double patience = edge_place_patience(&track->place, tracker->lost);
     double allowed = fmax(patience, edge_retention(track, frame));
-    return (double)time_minus(frame->now, track->matched) > allowed || has_left_frame(track, frame);
+    return (double)time_minus(frame->now, track->matched) > allowed ||
+           has_left_frame(track, frame) || edge_has_departed(track, frame);
 }
 
 static void forget(edge_tracker *tracker, const edge_tracker_frame *frame, bool keeps_candidates)
