@@ -74,6 +74,9 @@ class ByteTrack:
     - A track expires after a span of capture time rather than a number of frames, but not before
       three consecutive misses, unless it has left the frame. Time without analysed frames does not
       count, unless the object's own motion has carried it away meanwhile.
+    - An object that enters does not continue the track of one that was leaving at that edge; see
+      native/kernels/src/departure.c.
+    - A vehicle's track avoids a jump against the direction of the others in its lane.
     - With a list of models, a cheaper one cannot miss an object that only a better one detects.
     - An object that is detected in two classes has one track.
     - A box that is cut short does not move its track; see native/kernels/src/completion.c.
