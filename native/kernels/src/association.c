@@ -104,8 +104,7 @@ static double cost_as_part(const struct matcher *m, int32_t index, const double 
     return CUT_COST + edge_match_cost(track, &m->expected[index], whole, &outline, m->pass.limit);
 }
 
-/* Returns whether `box` is on the straight line along which `other` has come, in its `direction`.
- */
+/* Returns whether `box` is on the straight line along which `other` has come. */
 static bool is_in_lane(const edge_track *other, struct move direction, const double box[4])
 {
     struct move offset = centre_move(other->first_box, box);
