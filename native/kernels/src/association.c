@@ -23,6 +23,7 @@
 #define BETTER_MODEL_WAIT 1.5 /* times the retention: five frames of the slowest camera */
 
 /* See cost_against_lane. */
+#define VEHICLES (-101) /* the label that edgesdk/graph/operators/objects/classes.py gives them */
 #define WRONG_WAY_COST 7.0
 #define SHORTEST_GAP 0.35 /* seconds; after less, the nearest box is the right one */
 #define SMALLEST_JUMP 0.5 /* sizes */
@@ -121,7 +122,7 @@ static double cost_against_lane(const edge_tracker *tracker, const edge_track *t
     const double *last = track->extent.detected, *velocity = track->filter.velocity;
     struct move jump = centre_move(last, box);
     bool keeps_direction = jump.x * velocity[CENTRE_X] + jump.y * velocity[CENTRE_Y] > 0;
-    if (track->unseen_seconds < SHORTEST_GAP || keeps_direction ||
+    if (track->label != VEHICLES || track->unseen_seconds < SHORTEST_GAP || keeps_direction ||
         !is_longer(jump, SMALLEST_JUMP, last) || !may_be_vehicle(last)) {
         return 0;
     }

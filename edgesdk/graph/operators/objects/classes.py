@@ -19,7 +19,7 @@ _VEHICLES = "car", "truck", "bus", "van", "pickup", "suv", "lorry", "vehicle"
 _ANIMALS = "cat", "dog", "horse", "sheep", "cow", "bear"
 
 GROUP_IDS = {
-    **dict.fromkeys(_VEHICLES, -101),
+    **dict.fromkeys(_VEHICLES, -101),  # native/kernels/src/association.c knows it
     **dict.fromkeys(TWO_WHEELERS, -102),
     **dict.fromkeys(_ANIMALS, -103),
 }
