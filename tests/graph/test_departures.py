@@ -82,3 +82,8 @@ def test_an_object_that_is_missed_on_its_way_out_keeps_its_track(edge, label, sp
 def test_someone_who_is_missed_while_walking_along_the_border_keeps_their_track(edge):
     walk = [at("person", edge, 0.6, lane) for lane in np.arange(0, 2, 0.1)]
     assert ids_in(walk[:10] + missed(4) + walk[14:]) == [{1}]
+
+
+def test_someone_who_sways_at_the_border_keeps_their_track_through_misses(edge):
+    outwards = move("person", edge, 1, 0.8, 0.2)
+    assert ids_in((outwards + missed(4) + outwards[::-1]) * 3) == [{1}]
