@@ -145,7 +145,11 @@ class _Frame:
 
 class Evaluation:
     """Advances the operators of *graph* over *stored* frames: all, or *only* those with these
-    indices. A line that applications share has the origins of *app*."""
+    indices. A line that applications share has the origins of *app*.
+
+    Releases up to 0.11 stored the values of crops without their boxes. It takes those in their
+    order. If it *is_strict*, it does so only where the boxes are sure to be the same.
+    """
 
     def __init__(
         self,
@@ -153,7 +157,10 @@ class Evaluation:
         stored: StoredCamera,
         only: Container[int] | None = None,
         app: str = "",
+        *,
+        is_strict: bool = False,
     ) -> None:
+        self._is_strict = is_strict
         self._graph = graph
         self._stored = stored
         self._only = graph.stages if only is None else only
@@ -167,6 +174,7 @@ class Evaluation:
             gates = _Gates(self._stored)
             view = blank_view(self._graph, self._stored.values, frame.info)
             active, _ = self._graph.select(frame.info, view, gates)  # type: ignore[arg-type]
+            self._tracking.note_arrival(active, frame.info)
             for stage in active.stages:
                 if stage.index in self._only:
                     self._evaluate(stage, frame)
@@ -227,13 +235,30 @@ class Evaluation:
         if not len(boxes):
             frame.values[stage.index] = []
             return
-        # A tracker soon has the boxes that it had live. Other state may never have them.
-        kinds = {planned.kind for planned in stage.box_sources if planned.role == "stateful"}
-        values = self._stored.values
-        if entry := values.crop_values(
-            stage.planned.id, frame.info, boxes, by_order=kinds <= {"track"}
-        ):
+        info, values = frame.info, self._stored.values
+        place = (info.incarnation, info.sequence), info.capture_utc_ns
+        by_order = not self._is_strict or values.has_live_boxes(stage, *place)
+        if entry := values.crop_values(stage.planned.id, info, boxes, by_order=by_order):
             frame.values[stage.index] = entry.values
+
+
+def rows_with_stored_crops(graph: StageGraph, stored: StoredCamera, rows: NDArray[np.void]) -> int:
+    """Returns for how many of the first *rows* a run over them will choose only stored crops."""
+    crop_stages = [stage for stage in graph.inferences if stage.crops]
+    indices = {stage.index for stage in crop_stages}
+    for stage in crop_stages:
+        if any(planned.custom is not None for planned in stage.box_sources):
+            return 0  # it may choose otherwise in a second run
+        indices.update(planned.index for planned in stage.box_sources)
+
+    frames = Evaluation(graph, stored, indices, is_strict=True).frames(rows)
+    for number, frame in enumerate(frames):
+        lacks_crops = any(
+            stage.boxes in frame.values and stage.index not in frame.values for stage in crop_stages
+        )
+        if lacks_crops or rows["decode"][number]:
+            return number
+    return len(rows)
 
 
 def _can_run(stage: Stage, values: Mapping[int, Any]) -> bool:

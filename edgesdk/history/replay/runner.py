@@ -24,7 +24,7 @@ from edgesdk.graph import Application
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.history.replay.configured import PresentSettings
-from edgesdk.history.replay.evaluation import blank_view
+from edgesdk.history.replay.evaluation import blank_view, rows_with_stored_crops
 from edgesdk.history.replay.stored_history import ReplayHistory
 from edgesdk.history.replay.updates import UpdatedValues
 from edgesdk.history.store.archive import Archive
@@ -35,7 +35,6 @@ from edgesdk.runtime.models.manager import Progress, no_progress
 from edgesdk.runtime.pipeline.score_heads import is_rescored
 from edgesdk.runtime.pipeline.stages import Stage, StageGraph
 from edgesdk.runtime.pipeline.stored_values import BY_BOX, EXACT
-from edgesdk.runtime.pipeline.tracking import RESTART_KEY
 from edgesdk.support.time_units import DAY, HOUR
 
 # The cost of decoding and processing a frame, relative to skipping one.
@@ -115,10 +114,11 @@ def replay_node(
             rows = read_selection(parse_source(uris[camera]))
             history.rows[camera] = np.asarray(rows)  # a memmap is slow to index
             stored.add_rows(history.rows[camera])
-            if len(rows) and not quick:
-                first = FrameInfo(**frame_of(rows[0], KeyframeClock()))
-                if stored.gate(camera, RESTART_KEY, first):
-                    history.in_step[camera] = first.incarnation
+            has_doubtful_crops = np.concatenate(selection.has_doubtful_crops)
+            if has_doubtful_crops.any():
+                first = rows_with_stored_crops(StageGraph(plan, camera), stored, rows)
+                writable_rows = np.memmap(file, rows.dtype, mode="r+")  # *rows* show its changes
+                writable_rows["decode"][first:] |= has_doubtful_crops[first:]
             history.work[camera] = np.cumsum(1 + _DECODING_COST * rows["decode"].astype(np.int64))
         yield node
 
@@ -226,6 +226,7 @@ class _RowFlags:
     has_live_gate: a live run stored a gate's decision for it.
     has_live_value: a live run stored a model output for it.
     lacks_values: it needs inference, and no model output is stored.
+    has_doubtful_crops: only its boxes will show whether its crops are the stored ones.
     """
 
     def __init__(self, count: int) -> None:
@@ -234,6 +235,7 @@ class _RowFlags:
         self.has_live_gate = np.zeros(count, np.bool_)
         self.has_live_value = np.zeros(count, np.bool_)
         self.lacks_values = np.zeros(count, np.bool_)
+        self.has_doubtful_crops = np.zeros(count, np.bool_)
 
 
 class _Selection:
@@ -257,6 +259,8 @@ class _Selection:
         self._complete = complete
         self.left_out = 0
         """Frames that a live run should have processed, but missed."""
+        self.has_doubtful_crops: list[NDArray[np.bool_]] = []
+        """That flag of the written rows, for each day."""
 
     def write(
         self, file: Path, start_ns: int, end_ns: int, report_progress: Callable[[float], None]
@@ -288,6 +292,7 @@ class _Selection:
         use_stored_gates: bool,
     ) -> None:
         self.left_out = 0
+        self.has_doubtful_crops.clear()
         graph = StageGraph(self._plan, self._camera)
         keyframes = KeyframeClock()
         is_exact = use_stored_gates and not self._quick
@@ -315,7 +320,9 @@ class _Selection:
                     flags.is_needed &= ~is_left_out
                     if is_left_out.any():  # a keyframe may be picked in place of such a frame
                         rows["decode"] |= is_for_timing
-                out.write(rows[flags.is_needed | is_for_timing].tobytes())
+                is_selected = flags.is_needed | is_for_timing
+                out.write(rows[is_selected].tobytes())
+                self.has_doubtful_crops.append(flags.has_doubtful_crops[is_selected])
 
 
 def _examine_rows(
@@ -348,8 +355,7 @@ def _examine_rows(
                     unstored_stages.append(stage)
 
         reads_pixels = any(stage.index in pixel_readers for stage in active.stages)
-        # Only the run itself shows whether its crops are among the stored ones.
-        reads_pixels = reads_pixels or any(
+        flags.has_doubtful_crops[number] = any(
             stage.crops and not values.has_live_boxes(stage, frame, info.capture_utc_ns)
             for stage in stored_stages
         )

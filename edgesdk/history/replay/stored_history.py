@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Container, Sequence
+from collections.abc import Container
 from contextlib import closing
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,7 +21,7 @@ from edgesdk.runtime.pipeline.stages import Stage
 from edgesdk.runtime.pipeline.stored_values import BY_BOX
 from edgesdk.runtime.pipeline.tracking import KEYS_BEYOND_PIXELS
 from edgesdk.support.durations import format_time
-from edgesdk.support.records import PeerShare, Provenance
+from edgesdk.support.records import PeerShare
 from edgesdk.values import Detections
 
 # Such a run has no deadline, and what it computed should not be lost.
@@ -35,8 +34,6 @@ class ReplayHistory(BlankHistory, Replay):
     Attributes:
         gates: By camera, the gates whose decisions are all stored.
         work: By camera, the cumulative cost up to each frame.
-        in_step: By camera, the incarnation that this run has so far repeated exactly, from the
-            node's start. Its stateful operators then choose the crops that they chose live.
         rows: By camera, its selection, part of which peers may process concurrently.
         plan: The plan for which the frames were selected.
         peers: The peers' shares, once the run has ended.
@@ -49,22 +46,20 @@ class ReplayHistory(BlankHistory, Replay):
         self.left_out = 0
         self.gates: dict[str, frozenset[str]] = {}
         self.work: dict[str, NDArray[np.int64]] = {}
-        self.in_step: dict[str, int] = {}
         self.rows: dict[str, NDArray[np.void]] = {}
         self.plan: ExecutionPlan | None = None
         self.peers: tuple[PeerShare, ...] = ()
         self._root = root
         self._writer = ValueWriter(self.folder, live=False)
+        # An interrupted run resumes where it stopped.
+        self.keep = self._writer.keep
         self.keep_gate = self._writer.keep_gate
         self._cameras: dict[str, StoredCamera] = {}
 
     def value(self, camera: str, operator: str, info: FrameInfo, count: int) -> StoredValue | None:
         """Returns the stored values of *operator* for the *count* images of a frame, or None."""
         frame = info.incarnation, info.sequence
-        values = self.stored(camera).values
-        if camera in self.in_step and values.is_replayed(operator, frame, info.capture_utc_ns):
-            del self.in_step[camera]
-        stored = values.value(operator, frame, info.capture_utc_ns, count)
+        stored = self.stored(camera).values.value(operator, frame, info.capture_utc_ns, count)
         return self._found(camera, operator, info, stored)
 
     def crop_values(
@@ -72,27 +67,13 @@ class ReplayHistory(BlankHistory, Replay):
     ) -> StoredValue | None:
         values = self.stored(camera).values
         place = (info.incarnation, info.sequence), info.capture_utc_ns
-        if stage.boxes_depend_on_state:
-            is_in_step = self.in_step.get(camera) == info.incarnation
-            by_order = is_in_step and not values.is_replayed(operator, *place)
-        else:
-            by_order = self.is_blank(camera, info) or values.has_live_boxes(stage, *place)
+        # The selection has checked a frame that is not decoded, or a peer has processed it.
+        is_checked = self.is_blank(camera, info) and not stage.boxes_depend_on_state
+        by_order = is_checked or values.has_live_boxes(stage, *place)
         stored = values.crop_values(operator, info, boxes, by_order=by_order)
         if stored is None and self.is_blank(camera, info):
             self._writer.delete(camera, values.key_of(operator, *place), info)
         return self._found(camera, operator + BY_BOX, info, stored)
-
-    def keep(
-        self,
-        camera: str,
-        operator: str,
-        info: FrameInfo,
-        values: Sequence[Any],
-        provenance: Sequence[Provenance],
-    ) -> None:
-        """Stores computed *values*, so that an interrupted run resumes where it stopped."""
-        self.in_step.pop(camera, None)
-        self._writer.keep(camera, operator, info, values, provenance)
 
     def _found(
         self, camera: str, operator: str, info: FrameInfo, stored: StoredValue | None

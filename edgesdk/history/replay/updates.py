@@ -121,13 +121,17 @@ class UpdatedValues(ValueReader):
         return key != operator and not self.has_value(key, frame, utc_ns)
 
     def has_live_boxes(self, stage: Stage, frame: FrameKey, utc_ns: int) -> bool:
-        """Returns whether the crops of *stage* are sure to be those that the live run had."""
+        """Returns whether the crops of *stage* are sure to be those of the run that stored their
+        values."""
+        are_crops_replayed = self.is_replayed(stage.planned.id, frame, utc_ns)
         for planned in stage.box_sources:
             if planned.kind != "detect":
                 continue
             key = planned.id
             provenance = self.provenance(key, frame, utc_ns)
-            if provenance is None or self.is_replayed(key, frame, utc_ns):
+            if provenance is None or (
+                self.is_replayed(key, frame, utc_ns) and not are_crops_replayed
+            ):
                 return False
             if self.key_of(key, frame, utc_ns) != key:
                 return False

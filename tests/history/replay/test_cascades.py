@@ -97,6 +97,11 @@ def outputs(records):
     return [record["outputs"] for record in records]
 
 
+def labels_of(records):
+    by_frame = [output["found"]["items"] for output in outputs(records)]
+    return [[(item["box"], item["colour"]["label"]) for item in items] for items in by_frame]
+
+
 @pytest.mark.parametrize("has_boxes", [True, False])
 @pytest.mark.parametrize("kind", ["stateless", "tracked", "in turn"])
 def test_each_crop_gets_its_own_label(cards, tmp_path, kind, has_boxes):
@@ -105,19 +110,28 @@ def test_each_crop_gets_its_own_label(cards, tmp_path, kind, has_boxes):
     if not has_boxes:
         drop_boxes(tmp_path)
     whole, inferences = replay(tmp_path, app)
-    assert (outputs(whole), inferences) == (outputs(live), {})
+    assert labels_of(whole) == labels_of(live)
+    assert bool(inferences) == (kind != "stateless" and not has_boxes)
 
     later, inferences = replay(tmp_path, app, live[4]["captured"]["utc_ns"])
     assert [record["state"] for record in later] == ["ok"] * (FRAMES - 4)
     items = [item for output in outputs(later) for item in output["found"]["items"]]
     labels = {(item["box"][1] < 160, item["colour"]["label"]) for item in items}
     assert labels == {(True, "red"), (False, "blue")}
-    assert bool(inferences) == (kind == "in turn" or (kind == "tracked" and not has_boxes))
+    assert bool(inferences) == (kind == "in turn")
 
     assert replay(tmp_path, app, live[4]["captured"]["utc_ns"])[1] == {}
     again, inferences = replay(tmp_path, app)
-    assert outputs(again) == outputs(live)
-    assert not (has_boxes and inferences)
+    assert (outputs(again), inferences) == (outputs(whole), {})
+    assert not has_boxes or outputs(again) == outputs(live)
+
+
+@pytest.mark.parametrize("kind", ["stateless", "tracked", "in turn"])
+def test_only_a_custom_choice_of_crops_needs_decoding(cards, tmp_path, kind):
+    app = cascade(cards, kind)
+    run_live(tmp_path, app)
+    with replay_node(Archive(tmp_path / "past"), [app], [], 0, NEVER) as node:
+        assert node.inference.history.rows["door"]["decode"].any() == (kind == "in turn")
 
 
 @pytest.mark.parametrize("by_box", [True, False])
