@@ -64,7 +64,8 @@ class CrossingTally(msgspec.Struct, frozen=True, kw_only=True):
 
 def with_periods(tally: CrossingTally, stated: Mapping[str, list[TimeSpan]]) -> CrossingTally:
     """Returns *tally* with the *stated* periods of some lines. Each other line gets those in which
-    it has a crossing, or else the time from its first crossing to its last."""
+    it has a crossing, or else the time from its first crossing to its last. Periods that are stated
+    under one name only are those of all lines that were tallied in them."""
     if not stated:
         return tally
     periods = dict(stated)
@@ -72,6 +73,8 @@ def with_periods(tally: CrossingTally, stated: Mapping[str, list[TimeSpan]]) -> 
     for line, times_ms in times_by_line(tally).items():
         if line not in stated:
             own = [(a, b) for a, b in all_stated if any(a <= at_ms <= b for at_ms in times_ms)]
+            if own and len(stated) == 1:
+                own = list(all_stated)
             periods[line] = united_spans(own) or [(min(times_ms), max(times_ms))]
 
     watched = united_spans(chain(*periods.values()))

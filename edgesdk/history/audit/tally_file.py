@@ -32,6 +32,7 @@ _BOUNDS = ("start", "end")
 _SECONDS = re.compile(r"\d[:.]\d\d[:.]\d\d(?!\d)")
 _HOUR_MS = HOUR // MILLISECOND
 _MIN_DAYTIME_MS = 6 * _HOUR_MS  # between the end of a night's tally and the time of its beginning
+_MAX_MIDNIGHT_GAP_MS = 4 * _HOUR_MS  # rows that are further apart may be of one morning and evening
 
 
 def tally_csv(tally: CrossingTally) -> Iterator[bytes]:
@@ -154,12 +155,16 @@ def _evening_start_ms(rows: Sequence[TallyRow], times_ms: Sequence[int]) -> int:
     ordered = sorted(times_ms)
     midnight_gap_ms = 24 * _HOUR_MS - (ordered[-1] - ordered[0])
     gap_ms, gap_end_ms = max(((b - a, b) for a, b in pairwise(ordered)), default=(0, 0))
-    if gap_ms >= max(_MIN_DAYTIME_MS, 2 * midnight_gap_ms) and times_ms[0] >= gap_end_ms:
+    fits_night = gap_ms >= max(_MIN_DAYTIME_MS, 2 * midnight_gap_ms) and times_ms[0] >= gap_end_ms
+    directions = [row.cells["direction"].casefold() for row in rows]
+    has_start = directions[0] == "start"
+    is_one_period = has_start and directions.count("end") == 1
+    if fits_night and (is_one_period or midnight_gap_ms <= _MAX_MIDNIGHT_GAP_MS):
         return gap_end_ms
 
     # A spreadsheet sorts the rows after midnight to the top.
-    has_start = rows[0].cells["direction"].casefold() == "start"
     is_doubtful = gap_ms > 12 * _HOUR_MS and midnight_gap_ms < _HOUR_MS and not has_start
+    is_doubtful |= fits_night
     for (earlier, earlier_ms), (later, later_ms) in pairwise(zip(rows, times_ms, strict=True)):
         # A tally of one whole day may go back to the morning for its next line or direction.
         is_one_series = all(earlier.cells[name] == later.cells[name] for name in COLUMNS[1:])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
@@ -69,41 +68,27 @@ def _text_rows(data: bytes) -> Iterator[TallyRow]:
 
 
 def _workbook_rows(data: bytes) -> Iterator[TallyRow]:
-    """Yields the rows of the first sheet with a tally, and of the visible ones that continue it."""
+    """Yields the rows of the first sheet with a tally; visible ones come first."""
     from edgesdk.support.tables.workbook import sheet_lines, worksheets
 
-    first_layout = None
-    earlier: set[tuple[str, ...]] = set()  # a sheet may be a copy or an extract of another
+    has_tally = False
     with open_archive(data) as archive:
         sheets = worksheets(data, archive, MAX_SHEET_ROWS)
         for sheet in sorted(sheets, key=lambda sheet: sheet.sheet_state != "visible"):
-            if first_layout and sheet.sheet_state != "visible":
-                break
             lines = sheet_lines(archive, sheet)
             header = _find_header(lines)
-            rows = _below(header, lines, f" of {sheet.title[:40]}")
-            if (first_row := next(rows, None)) is None:
-                continue
-
-            layout = {*header} - {""}, first_row.cells["camera"]
-            if first_layout not in (None, layout):
-                log.warning(
-                    "the sheet %r has another camera or other columns, so it is left out; save it "
-                    "as a file of its own",
-                    sheet.title,
-                )
-                continue
-            if first_layout:
-                log.warning("the sheet %r is read as a part of the same tally", sheet.title)
-            first_layout = layout
-
-            own = set()
-            for row in chain([first_row], rows):
-                own.add(texts := tuple(row.cells.values()))
-                if texts not in earlier:
+            if header and not has_tally:
+                for row in _below(header, lines):
+                    has_tally = True
                     yield row
-            earlier |= own
-    if first_layout is None:
+            elif header and sheet.sheet_state == "visible":
+                # It may continue the first, or be a draft or another observer's.
+                log.warning(
+                    "the sheet %r is left out, because only the first tally of a workbook is read; "
+                    "copy its rows there, or save it as a file of its own",
+                    sheet.title[:40],
+                )
+    if not has_tally:
         raise UsageError(f"{_NO_HEADER}, or no crossings below it")
 
 
@@ -123,7 +108,7 @@ def _header(cells: Sequence[str]) -> list[str]:
     return names
 
 
-def _below(header: list[str], lines: Iterable[Line], sheet: str = "") -> Iterator[TallyRow]:
+def _below(header: list[str], lines: Iterable[Line]) -> Iterator[TallyRow]:
     for number, texts in lines:
         if not any(texts):
             continue
@@ -137,7 +122,7 @@ def _below(header: list[str], lines: Iterable[Line], sheet: str = "") -> Iterato
                 cells[name] = _FORMULA_GUARD.sub("", text.strip())
             if "\n" in text and _ROW_IN_CELL.search(text.partition("\n")[2]):
                 raise UsageError(
-                    f"row {number}{sheet} has further rows in one cell; remove its quotation marks"
+                    f"row {number} has further rows in one cell; remove its quotation marks"
                 )
         if any(cells[name] for name in _REQUIRED):
-            yield TallyRow(f"row {number}{sheet}", cells)
+            yield TallyRow(f"row {number}", cells)

@@ -72,8 +72,8 @@ _LONGER_RECENT_SPAN_US = 300_000_000
 _SCAN_FRACTION = 64  # above this fraction of the inline limit, scanning for a label pays
 _BATCH_FILES = 128
 # In memory. A busy hour's overview takes 3 KB, its header 28 KB, and its encoded cache 80 KB.
-_MAX_OVERVIEWS = 6000
-_MAX_HEADERS = 2 * _BATCH_FILES
+_MAX_OVERVIEWS = 10_000
+_MAX_HEADERS = 4 * _BATCH_FILES
 _MAX_UNSAVED_BYTES = 16 << 20
 _MAX_TEXT_LENGTH = 1000
 _MAX_OUTPUT_LENGTH = 200  # leaves room for the other parts of an event's id

@@ -88,11 +88,18 @@ def test_a_quiet_line_beside_a_busy_one_keeps_its_extra_counts(read, bounds):
     assert judged(tally) in [(21, 19), (21, 18)]
 
 
+def test_the_periods_of_one_line_hold_for_a_quiet_one_beside_it(read):
+    bounds = period("west", 0, 90) + period("west", 100, 200)
+    tally = read(as_csv([*bounds, row(45), row(45, "east")]))
+    assert tally.watched_on("east") == tally.watched_on("west")
+
+
 @pytest.mark.parametrize(
     ("times", "hours"),
     [
         ("23:00a 01:00a", [23, 25]),
-        ("22:00a 05:00a", [22, 29]),
+        ("22:00a 01:30a 05:00a", [22, 25.5, 29]),
+        ("22:00a 05:00a", None),
         ("23:30a 01:00a 23:00b 02:00b", [23.5, 25, 23, 26]),
         ("23:00a 23:30a 00:30b 01:00b", [23, 23.5, 24.5, 25]),
         ("07:00a 09:00a 20:00a 22:00a", [7, 9, 20, 22]),
@@ -125,12 +132,11 @@ def test_a_stray_quotation_mark_swallows_no_row(read):
     assert len(read(as_csv([[*row(0), '"two\nlines"'], row(1)], [*HEADER, "note"])).crossings) == 2
 
 
-def test_a_workbook_loses_no_row_and_counts_no_copy(read, caplog):
+def test_a_workbook_loses_no_row_and_names_a_further_tally(read, caplog):
     first = [HEADER, row(0), row(0), *[[]] * 50_000, row(1)]
-    summary = [[*HEADER, "total"], ["noon", "west", "in", "3"]]
-    tally = read(as_workbook(first, [HEADER, row(1), row(2)], summary))
-    assert [true.at_ms // 1000 - NOON_S for true in tally.crossings] == [0, 0, 1, 2]
-    assert "other columns, so it is left out" in caplog.text
+    tally = read(as_workbook(first, [HEADER, row(1), row(2)]))
+    assert [true.at_ms // 1000 - NOON_S for true in tally.crossings] == [0, 0, 1]
+    assert "only the first tally of a workbook is read" in caplog.text
 
 
 def with_blank_rows(count):
