@@ -21,16 +21,20 @@ _MAX_EXTENT_M = 2000.0
 # A misfit spoils speeds above both of these. Far away, a careful click is off by many centimetres.
 _MAX_MISFIT = 0.015  # of the extent
 _MAX_MISFIT_IN_FRAME = 0.006
-# More points hide less of an error in their fit, and average out inexact clicks. A slope remains.
-_MAX_ALLOWANCE = 1.8
+# Each point beyond five adds this share to both, up to a limit. More points hide less of an error
+# in their fit, and average out inexact clicks.
+_ALLOWANCE_PER_POINT = 0.6
+_MAX_ALLOWANCE = 2.4
 
 _MIN_LENS_POINTS = 6
 _ASPECTS = 16 / 9, 4 / 3, 1, 9 / 16  # a ground is given without the size of its frames
 _MAX_BEND = 3.0  # that of a fisheye of 160 degrees
 _BEND_STEPS = 7
 _BEND_ROUNDS = 4
-# A lens must leave this share of the error at most, or it would only follow inexact clicks.
-_MAX_LENS_ERROR_SHARE = 0.5
+# Inexact clicks explain a lens's better fit with this chance at most, by the F-test.
+_MAX_LENS_CHANCE = 0.2
+_MAX_LENS_ERROR_SHARE = 0.7
+_LENS_UNKNOWNS = 10  # the homography, the bend and the aspect
 _MAX_ASPECT_ERROR_SHARE = 0.8  # the same for a less usual aspect
 _MIN_LENS_ERROR = 0.001  # of the frame; there is nothing to explain below it
 _COLLINEAR = "four points of which no three lie on a line, in the image and on the ground"
@@ -82,7 +86,7 @@ def fit_ground(rows: GroundRows) -> GroundFit:
 
     misfits = np.hypot(*(mapping.to_ground(image) - metres).T)
     misfits_in_frame = np.hypot(*(mapping.to_frame(metres) - image).T)
-    allowance = min(np.sqrt(len(rows) / (MIN_POINTS + 1)), _MAX_ALLOWANCE)
+    allowance = min(1 + _ALLOWANCE_PER_POINT * max(len(rows) - 5, 0), _MAX_ALLOWANCE)
     is_spoiling = misfits > allowance * _MAX_MISFIT * extent_m
     is_spoiling &= misfits_in_frame > allowance * _MAX_MISFIT_IN_FRAME
     fault = ""
@@ -104,9 +108,10 @@ def _with_lens(
 ) -> GroundMap:
     """Returns the mapping through a bending lens, if that fits much better than *straight*."""
     best = straight
-    limit = _MAX_LENS_ERROR_SHARE * _error(straight, image, metres)
+    share = min(_MAX_LENS_CHANCE ** (1 / (image.size - _LENS_UNKNOWNS)), _MAX_LENS_ERROR_SHARE)
+    limit = share * _error(straight, image, metres)
     for aspect in _ASPECTS:
-        if limit < _MAX_LENS_ERROR_SHARE * _MIN_LENS_ERROR:
+        if limit < share * _MIN_LENS_ERROR:
             break
         error, mapping = _best_bend(aspect, image, metres)
         if mapping is not None and error < limit:
