@@ -5,6 +5,7 @@ from __future__ import annotations
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping
+from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from edgesdk.graph.operators import kinds_counting
@@ -168,7 +169,7 @@ def _candidates(
     if operator.is_zone:
         classes = {entry["track_id"]: entry["label"] for entry in value.fields.get("entries", ())}
         for track, seconds in seconds_inside(value.fields).items():
-            details = {"event_type": "entered", "zone": output, "seconds": seconds}
+            details = {"event_type": "entered", "zone": output, "seconds": seconds or 0.0}
             if track in classes:
                 details["class"] = classes[track]
             candidates.append((output, track, details))
@@ -224,11 +225,11 @@ def track_boxes(origin: ResultOrigin) -> dict[TrackKey, list[float]]:
     return boxes
 
 
-def seconds_inside(fields: Any) -> dict[int, float]:
-    """Returns the stay so far of each track in the fields of a zone's counter."""
+def seconds_inside(fields: Any) -> dict[int, float | None]:
+    """Returns the stay so far of each track in the fields of a zone's counter. It is None at an
+    assumed frame rate."""
     if "inside" in fields:
-        # Frames at an assumed rate have no stays.
-        return dict(zip(fields["inside"], fields["stays"], strict=False))
+        return dict(zip_longest(fields["inside"], fields.get("stays", ())))
     return {stay["track_id"]: stay["seconds"] for stay in fields["tracks"]}
 
 

@@ -38,6 +38,7 @@ __all__ = ["Demuxer", "nanoseconds", "open_demuxer"]
 
 # FFmpeg's message for packet loss over UDP, which the H.265 decoder does not detect.
 _LOSS_MESSAGE = "RTP: missed"
+_JPEG_FORMATS = "mjpeg", "mpjpeg", "jpeg_pipe"  # FFmpeg invents their timestamps
 _MAX_PLAUSIBLE_FPS = 1000.0
 _VARIABLE_RATE_LINE = re.compile(r"fixed_frame_rate_flag +0 = 0")
 
@@ -171,6 +172,8 @@ class Demuxer:
         """Returns the rate of a file whose timestamps lack it, unless the user has set one."""
         if self.is_real_time or self._source.fps:
             return None
+        if self._source.kind is Kind.FILE and self.container.format.name in _JPEG_FORMATS:
+            return raw_rate(0.0, self._rate_remedy())
         if self.container.format.name not in RAW_FORMATS.values():
             stated = self.container.metadata.get("com.android.capture.fps", "")
             return filming_rate(stated, float(stream.average_rate or 0.0), self._rate_remedy())

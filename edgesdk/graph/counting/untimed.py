@@ -16,7 +16,8 @@ def without_stays(measurement: Measurement) -> Measurement:
     """Returns the *measurement* of any counter, without its lengths of time."""
     fields = dict(measurement.fields)
     if measurement.kind == "dwell":
-        fields.update(tracks=[], mean=None, max=None)
+        inside = [each["track_id"] for each in fields["tracks"]]  # events and alarms need them
+        fields.update(tracks=[], mean=None, max=None, inside=inside)
     elif measurement.kind == "zone_count":
         ended = [{"track_id": each["track_id"], "label": each["label"]} for each in fields["exits"]]
         fields.update(stays=[], exits=[], unmeasured=fields["unmeasured"] + ended)

@@ -42,7 +42,8 @@ class Measures:
             self._last_stays[f"{name} {LAST_STAY}"] = round(stay["seconds"], 1)
 
         sensor = f"{name} {LONGEST_STAY}"
-        occupants = {track: _Occupant(stay) for track, stay in seconds_inside(fields).items()}
+        stays = seconds_inside(fields).items()
+        occupants = {track: _Occupant(stay) for track, stay in stays if stay is not None}
         for track, occupant in self._occupants.get(sensor, {}).items():
             if track not in occupants and occupant.is_present(now_s):
                 occupants[track] = _Occupant(occupant.seconds, occupant.absent_since_s or now_s)

@@ -186,7 +186,10 @@ class CameraPipeline:
             rates.hold(counter, info)
             is_blind |= rates.is_frozen
         active = self.ladders.thinned(active, info.capture_mono_ns)
-        self.tracking.note_arrival(active, info, is_blind=is_blind)
+        if not is_blind:
+            self.tracking.note_arrival(active, info)
+        elif replay_of(self._services.history) is None:  # the lists of held frames are not stored
+            self.tracking.arrivals.note_loss()
 
         # Firmware may use another clock; the deadline then counts from now.
         available_ns = info.capture_mono_ns + delay_ns
@@ -278,18 +281,18 @@ class CameraPipeline:
                 needed_frames = min(frames, periods_between(after_ns, before_ns, fps))
             if needed_frames:
                 stream.channel.drop_unseen(needed_frames, reason)
-                self.tracking.note_loss()
+                self.tracking.arrivals.note_loss()
             stream.channel.skip_unseen(frames - needed_frames)
 
     def count_lost(self, frames: int) -> None:
         """Counts *frames* of the ring that this node has not read."""
-        self.tracking.note_loss()
+        self.tracking.arrivals.note_loss()
         for stream in self.result_streams.values():
             stream.channel.lose(frames, "overrun")
 
     def reject(self, info: FrameInfo, reason: str) -> None:
         """Fails a frame whose pixels cannot be read, for every application."""
-        self.tracking.note_loss()
+        self.tracking.arrivals.note_loss()
         now_ns = self._clock()
         missing = Missing(End("failed", f"{self._services.name}: {reason}"[:MAX_REASON_LENGTH]))
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 
 from edgesdk.graph.counting.crossings import CrossingsByApp, CrossingValues, LineFrame
-from edgesdk.graph.counting.lost_frames import LostFrames
+from edgesdk.graph.counting.lost_frames import Arrivals, LostFrames
 from edgesdk.graph.counting.untimed import without_speeds, without_stays
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.bytetrack import ByteTrack
@@ -24,7 +24,6 @@ from edgesdk.graph.operators.count import TrackCount, ZoneCount
 from edgesdk.graph.operators.line_count import LineCount
 from edgesdk.graph.operators.objects.crowd import Crowd
 from edgesdk.graph.operators.objects.own_motion import SPEED_LEVELS, OwnMotion, speed_level
-from edgesdk.graph.operators.objects.stays import GRACE_NS
 from edgesdk.graph.operators.rotation import rotated_context, rotated_detections, rotated_frame
 from edgesdk.graph.operators.track_context import NO_CONTEXT, TrackContext
 from edgesdk.graph.operators.view_motion import ViewMotion
@@ -92,6 +91,7 @@ class Tracking:
 
     Attributes:
         has_assumed_rate: Whether the times of live frames come from an assumed frame rate.
+        arrivals: Must be told of lost frames.
     """
 
     def __init__(
@@ -109,9 +109,9 @@ class Tracking:
         self._has_trackers = bool(trackers_in(graph))
         self._incarnation: int | None = None
         self.has_assumed_rate = False
+        self.arrivals = Arrivals()
         self._has_withheld_values = False
         self._lost_frames = {stage.index: LostFrames() for stage, _ in trackers_in(graph)}
-        self._last_arrival_ns = 0
 
         # By stage index, in a replay.
         self._last_frames: dict[int, FrameInfo] = {}
@@ -135,6 +135,7 @@ class Tracking:
     def take_over(self, previous: Tracking) -> None:
         """Inherits from the pipeline that this one replaces. Call it after the stages have."""
         self._incarnation = previous._incarnation
+        self.arrivals = previous.arrivals
         for stage, previous_stage in self._graph.common_stages(previous._graph):
             if stage.index in self._lost_frames and previous_stage.index in previous._lost_frames:
                 self._lost_frames[stage.index] = previous._lost_frames[previous_stage.index]
@@ -151,21 +152,18 @@ class Tracking:
                 if stage.planned.applications & previous_stage.planned.applications:
                     tracker.continue_ids(previous_tracker)
 
-    def note_arrival(self, active: ActiveStages, info: FrameInfo, *, is_blind: bool) -> None:
-        """Notes any live frame with its *active* stages. One that *is_blind* shows nothing new,
-        whatever happens in view."""
-        self._last_arrival_ns = info.capture_mono_ns
+    def note_arrival(self, active: ActiveStages, info: FrameInfo) -> None:
+        """Notes any frame with its *active* stages, unless it shows nothing of what happens."""
+        ends_gap = self.arrivals.ends_gap(info)
         for index, lost_frames in self._lost_frames.items():
-            if is_blind or self._graph.stages[index] in active.stages:
+            if ends_gap:
+                lost_frames.note_gap(info.capture_mono_ns)
+            if self._replay is not None:
+                continue  # it may not know which frames a gate has held, so losses are stored
+            if self._graph.stages[index] in active.stages:
                 lost_frames.expect(info.capture_mono_ns)
             elif any(counter.tracker == index for counter in active.gated_counters):
                 lost_frames.hold()
-
-    def note_loss(self) -> None:
-        """Notes that frames after the last arrival have not reached the node."""
-        if self._last_arrival_ns:
-            for lost_frames in self._lost_frames.values():
-                lost_frames.expect(self._last_arrival_ns + 1)
 
     def observe(self, stages: Sequence[Stage], view: FrameView, info: FrameInfo) -> None:
         """Notes a new incarnation and the view's motion, before a frame enters *stages*."""
@@ -356,9 +354,9 @@ class Tracking:
         return context if is_pan is None else context._replace(view_moves=True, is_pan=is_pan)
 
     def _follows_loss(self, tracker: Stage, info: FrameInfo) -> bool:
+        follows_loss = self._lost_frames[tracker.index].follows_gap(info.capture_mono_ns)
         if self._replay is not None:
-            return bool(self._stored(LOSS_KEY, info))
-        follows_loss = self._lost_frames[tracker.index].analyse(info.capture_mono_ns) >= GRACE_NS
+            return follows_loss or bool(self._stored(LOSS_KEY, info))
         if follows_loss:
             self._keep(LOSS_KEY, info, True)
         return follows_loss

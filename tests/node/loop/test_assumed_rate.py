@@ -6,6 +6,7 @@ import pytest
 
 import edgesdk as edge
 from edgesdk.capture.policies.raw_rate import filming_rate
+from edgesdk.integrations.object_events import seconds_inside
 
 GROUND = [[0, 0, 0, 0], [1, 0, 16, 0], [1, 1, 16, 9.6], [0, 1, 0, 9.6]]
 ZONE = [(0.3, 0), (0.7, 0), (0.7, 1), (0.3, 1)]
@@ -43,7 +44,10 @@ def write_video(path, rate, **tags):
     options = {"movflags": "use_metadata_tags"} if tags else {}
     with av.open(str(path), "w", options=options) as container:
         container.metadata.update(tags)
-        stream = container.add_stream("libx264", rate=rate, width=160, height=96)
+        codec, pix_fmt = (
+            ("mjpeg", "yuvj420p") if path.suffix == ".mjpeg" else ("libx264", "yuv420p")
+        )
+        stream = container.add_stream(codec, rate=rate, width=160, height=96, pix_fmt=pix_fmt)
         for image in images():
             container.mux(stream.encode(av.VideoFrame.from_ndarray(image, format="bgr24")))
         container.mux(stream.encode())
@@ -56,6 +60,8 @@ def figures(source, **options):
         zone = result["zone"].fields
         found["speeds"] += [crossing["speed"] for crossing in result["line"].fields["crossings"]]
         found["stays"] += [stay["seconds"] for stay in zone["exits"]]
+        for name in ("zone", "dwell"):  # alarms need them
+            assert len(seconds_inside(result[name].fields)) == result[name].fields["now"]
         found["unmeasured"] += len(zone["unmeasured"])
         found["others"] |= {*zone["stays"], result["dwell"].fields["max"]}
         found["others"] |= set(result["speeds"].attributes.get("speed", ()))
@@ -75,6 +81,13 @@ def test_an_assumed_rate_gives_no_values_and_names_the_setting(tmp_path, caplog,
 
     assert figures(source) == {"speeds": [None], "stays": [], "unmeasured": 1, "others": {None}}
     assert caplog.text.count("pass the true rate as fps=N") == 1
+
+
+@pytest.mark.slow
+def test_raw_mjpeg_has_no_rate(tmp_path):
+    file = write_video(tmp_path / "door.mjpeg", FPS)
+    assert figures(file)["speeds"] == [None]
+    assert figures(f"{file}?fps={FPS}")["speeds"] == pytest.approx([TRUE_SPEED], rel=0.03)
 
 
 @pytest.mark.slow

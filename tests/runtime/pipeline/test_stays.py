@@ -25,16 +25,18 @@ INTERRUPTIONS = "pause", "freeze", "overrun", "failure", "reconnection", "restar
 
 
 @edge.app
-def queue(camera, *, model: str):
-    frames = camera.sample(fps=FPS).gate(hold="2s", every="10s")
+def queue(camera, *, model: str, hold: str):
+    frames = camera.sample(fps=FPS).gate(hold=hold, every="10s")
     return {"zone": frames.detect(model).track().zone_count(polygon=ZONE)}
 
 
 class Scene:
     """Shows one spot to a node, in simulated time, and collects its zone's values."""
 
-    def __init__(self, state, *, has_lists=False, has_traffic=False):
-        self._app = queue.with_params(model="camera" if has_lists else "detect")
+    def __init__(self, state, *, has_lists=False, has_traffic=False, hold="2s", jitter_s=0.0):
+        self._app = queue.with_params(model="camera" if has_lists else "detect", hold=hold)
+        self._jitter_s = jitter_s
+        self._rng = random.Random(0)
         self._has_lists = has_lists
         self._has_traffic = has_traffic  # which is too low to be detected, but opens the gate
         self._totals = TotalsStore(state)
@@ -77,7 +79,9 @@ class Scene:
         if has_list:
             view = with_camera_detections(view, mock_detect(ImageRegion(image, "GRAY")))
         time_ns = BOOT_S * SECOND + self._steps * SECOND // FPS
-        info = FrameInfo(self._sequence, self._incarnation, time_ns, time_ns, *SIZE, FPS)
+        time_ns += round(self._rng.uniform(0, self._jitter_s) * SECOND)
+        rate = 0 if self._jitter_s else FPS
+        info = FrameInfo(self._sequence, self._incarnation, time_ns, time_ns, *SIZE, rate)
         self._nodes[-1].pipeline.frame(info, view, time_ns)
 
     def take(self):
@@ -183,3 +187,11 @@ def test_an_object_that_vanishes_behind_a_closed_gate_has_no_length(make_scene):
     scene = make_scene()
     scene.play(ARRIVAL + there(5) + away(70))
     assert scene.take() == (1, 1, [])
+
+
+@pytest.mark.parametrize("options", [{"jitter_s": 0.1}, {"hold": "400ms"}])
+def test_uneven_times_and_a_short_hold_cost_no_length(make_scene, options):
+    scene = make_scene(**options)
+    for _ in range(4):
+        scene.play(ARRIVAL + there(30) + DEPARTURE[:4] + away(40))
+        assert scene.take() == (1, 0, [pytest.approx(32.6, abs=0.6)])

@@ -15,7 +15,7 @@ GRACE_NS = 2500 * MILLISECOND
 """An object may be absent for this long within its stay, and so may the frames."""
 # Frames that are further apart were held by a gate, so the object had not moved between them.
 _MAX_FRAME_INTERVAL_NS = SECOND
-_HELD_MISS_NS = 300 * MILLISECOND  # the least absence that a frame after held ones shows
+_MIN_MISSES = 4  # behind a gate, each frame stands for many seconds
 # After a pan or a gap, the objects that were inside all along reappear within this time.
 _REAPPEARANCE_NS = SECOND
 # The tracker confirms a file's first objects at once, so only a missed detection delays them.
@@ -28,11 +28,12 @@ class _Stay:
 
     Attributes:
         absent_ns: Since when it has been outside or unseen; None while it is inside.
-        missed_ns: The part of that time which analysed frames have shown.
+        misses: The number of frames since then.
         is_confirmed: Whether the counter has confirmed that it entered.
         has_start: False if it may have been inside before it was first seen, or another object may
             have taken its place.
-        has_end: False if the view has moved or was lost since it was last seen.
+        has_end: False if the view has moved or was lost since it was last seen, or it has vanished
+            without any motion.
         is_carried: Whether only a pan has brought it inside, so that it has not entered.
     """
 
@@ -40,7 +41,7 @@ class _Stay:
     first_ns: int
     last_ns: int
     absent_ns: int | None = None
-    missed_ns: int = 0
+    misses: int = 0
     is_confirmed: bool = False
     has_start: bool = True
     has_end: bool = True
@@ -69,8 +70,8 @@ class Stays:
         self._now_ns = 0
         self._previous_ns = 0
         self._interval_ns = 0  # between two frames, unless a gate holds them
-        self._capture_interval_ns = 0.0  # between two of the source's frames
         self._settled_ns = _FILE_REAPPEARANCE_NS  # an object that appears later has come in
+        self._was_after_hold = False
         self._is_starting = False  # until the detector has searched the whole view once
 
     @property
@@ -106,8 +107,7 @@ class Stays:
         if has_reconnected:
             is_gap = not 0 <= elapsed_ns < GRACE_NS
         else:
-            has_stalled = previous is not None and self._has_stalled(previous, info)
-            is_gap = has_stalled or (context.follows_loss and elapsed_ns >= GRACE_NS)
+            is_gap = context.follows_loss and elapsed_ns >= GRACE_NS
         if is_gap:  # another object may be there now
             for stay in self._stays.values():
                 stay.has_start = False
@@ -127,25 +127,18 @@ class Stays:
                 if stay.absent_ns is None and (has_reconnected or is_carried):
                     stay.has_end = False
 
-    def _has_stalled(self, previous: FrameInfo, info: FrameInfo) -> bool:
-        """Returns whether the source has paused. It numbers even the frames that a gate holds."""
-        elapsed_ns = info.capture_mono_ns - previous.capture_mono_ns
-        captured = max(info.sequence - previous.sequence, 1)
-        # A camera may be slower than it declares, as at night.
-        declared_ns = SECOND / info.frame_rate if info.frame_rate else 0
-        interval_ns = max(declared_ns, self._capture_interval_ns or elapsed_ns / captured)
-        if elapsed_ns - captured * interval_ns >= GRACE_NS:
-            return True
-        self._capture_interval_ns = elapsed_ns / captured
-        return False
-
     def _end_absent_stays(self) -> None:
         """Ends the stays of objects that had left before a gate closed, since the next object on
         that spot may get their track. One that a few frames have missed may still be there."""
         for track, stay in list(self._stays.items()):
-            is_absent = stay.absent_ns is not None and self._now_ns - stay.absent_ns >= GRACE_NS
-            if is_absent and stay.missed_ns > _MAX_FRAME_INTERVAL_NS:
+            if stay.absent_ns is None or not self._is_over(stay):
+                continue
+            if self._previous_ns - stay.absent_ns > _MAX_FRAME_INTERVAL_NS:
                 self._ended.append((track, self._stays.pop(track)))
+
+    def _is_over(self, stay: _Stay) -> bool:
+        is_long_absent = stay.absent_ns is not None and self._now_ns - stay.absent_ns >= GRACE_NS
+        return is_long_absent and stay.misses >= _MIN_MISSES
 
     def see(
         self,
@@ -175,7 +168,7 @@ class Stays:
         if is_confirmed:  # so that an exit has the last length that was reported inside
             stay.last_ns = self._now_ns
         stay.absent_ns = None
-        stay.missed_ns = 0
+        stay.misses = 0
         stay.is_confirmed |= is_confirmed
         stay.has_end |= is_own_motion
 
@@ -203,10 +196,10 @@ class Stays:
     ) -> dict[str, list[dict[str, Any]]]:
         """Returns the stays that end with this frame: ``exits`` with a length, and ``unmeasured``
         without one. The inherited ones end once the counter no longer *expects_earlier_objects*."""
-        shown_ns = self._now_ns - self._previous_ns
-        is_after_hold = shown_ns >= GRACE_NS and self._interval_ns < _MAX_FRAME_INTERVAL_NS
-        if shown_ns > _MAX_FRAME_INTERVAL_NS:
-            shown_ns = max(self._interval_ns, _HELD_MISS_NS)
+        is_fast = self._interval_ns < _MAX_FRAME_INTERVAL_NS
+        is_after_hold = is_fast and self._now_ns - self._previous_ns >= GRACE_NS
+        is_periodic = is_after_hold and self._was_after_hold  # so the last frame had no motion
+        self._was_after_hold = is_after_hold
 
         for track, stay in list(self._stays.items()):
             if track in self._seen_ids or track in context.unobserved_ids:
@@ -215,10 +208,10 @@ class Stays:
                 stay.absent_ns = max(self._now_ns - self._interval_ns, self._previous_ns)
                 if stay.last_ns == self._previous_ns:  # it stood there while a gate held the frames
                     stay.last_ns = stay.absent_ns
-            elif is_after_hold and stay.missed_ns <= shown_ns:
-                stay.has_end = False  # no motion has shown when it left
-            stay.missed_ns += shown_ns
-            if not stay.is_confirmed or stay.missed_ns >= GRACE_NS:
+            elif stay.misses == 1 and is_periodic:
+                stay.has_end = False
+            stay.misses += 1
+            if not stay.is_confirmed or self._is_over(stay):
                 self._ended.append((track, self._stays.pop(track)))
 
         exits = []
