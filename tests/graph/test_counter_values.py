@@ -217,3 +217,9 @@ def test_the_same_line_on_a_filtered_stream_is_no_origin():
             for crossing in result[name].fields["crossings"]:
                 origins[name] = crossing["origin"]
     assert list(origins.values()) == [None, None, "all_west", "cars_west"]
+
+
+def test_at_a_slow_rate_one_missed_frame_parts_two_stays():
+    script = [[], *[[("person", INSIDE)]] * 6, [], []] * 2
+    frames = [(5 * number, 1, objects) for number, objects in enumerate(script)]
+    assert len(timed_stays(zone_at(400, 200, 900, 600), frames)) == 2

@@ -158,7 +158,9 @@ def _evening_start_ms(rows: Sequence[TallyRow], times_ms: Sequence[int]) -> int:
     fits_night = gap_ms >= max(_MIN_DAYTIME_MS, 2 * midnight_gap_ms) and times_ms[0] >= gap_end_ms
     directions = [row.cells["direction"].casefold() for row in rows]
     has_start = directions[0] == "start"
-    is_one_period = has_start and directions.count("end") == 1
+    is_one_period = has_start and directions.count("end") <= len(
+        {row.cells["line"] for row in rows}
+    )
     if fits_night and (is_one_period or midnight_gap_ms <= _MAX_MIDNIGHT_GAP_MS):
         return gap_end_ms
 

@@ -186,10 +186,13 @@ class CameraPipeline:
             rates.hold(counter, info)
             is_blind |= rates.is_frozen
         active = self.ladders.thinned(active, info.capture_mono_ns)
-        if not is_blind:
-            self.tracking.note_arrival(active, info)
-        elif replay_of(self._services.history) is None:  # the lists of held frames are not stored
+        if replay_of(self._services.history) is not None:
+            if not self.graph.gates:  # it would not get the held frames; the live gaps are stored
+                self.tracking.note_arrival(active, info)
+        elif is_blind:
             self.tracking.arrivals.note_loss()
+        else:
+            self.tracking.note_arrival(active, info)
 
         # Firmware may use another clock; the deadline then counts from now.
         available_ns = info.capture_mono_ns + delay_ns

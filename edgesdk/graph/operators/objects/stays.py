@@ -15,7 +15,10 @@ GRACE_NS = 2500 * MILLISECOND
 """An object may be absent for this long within its stay, and so may the frames."""
 # Frames that are further apart were held by a gate, so the object had not moved between them.
 _MAX_FRAME_INTERVAL_NS = SECOND
-_MIN_MISSES = 4  # behind a gate, each frame stands for many seconds
+# Behind a gate, one missed frame would stand for many seconds. Frames that are always further apart
+# than this must each count, or the next object on a spot would continue a stay.
+_MIN_MISSES = 4
+_MAX_FAST_INTERVAL_NS = 600 * MILLISECOND
 # After a pan or a gap, the objects that were inside all along reappear within this time.
 _REAPPEARANCE_NS = SECOND
 # The tracker confirms a file's first objects at once, so only a missed detection delays them.
@@ -136,9 +139,13 @@ class Stays:
             if self._previous_ns - stay.absent_ns > _MAX_FRAME_INTERVAL_NS:
                 self._ended.append((track, self._stays.pop(track)))
 
+    @property
+    def _is_fast(self) -> bool:
+        return self._interval_ns <= _MAX_FAST_INTERVAL_NS
+
     def _is_over(self, stay: _Stay) -> bool:
         is_long_absent = stay.absent_ns is not None and self._now_ns - stay.absent_ns >= GRACE_NS
-        return is_long_absent and stay.misses >= _MIN_MISSES
+        return is_long_absent and (stay.misses >= _MIN_MISSES or not self._is_fast)
 
     def see(
         self,
@@ -196,8 +203,7 @@ class Stays:
     ) -> dict[str, list[dict[str, Any]]]:
         """Returns the stays that end with this frame: ``exits`` with a length, and ``unmeasured``
         without one. The inherited ones end once the counter no longer *expects_earlier_objects*."""
-        is_fast = self._interval_ns < _MAX_FRAME_INTERVAL_NS
-        is_after_hold = is_fast and self._now_ns - self._previous_ns >= GRACE_NS
+        is_after_hold = self._is_fast and self._now_ns - self._previous_ns >= GRACE_NS
         is_periodic = is_after_hold and self._was_after_hold  # so the last frame had no motion
         self._was_after_hold = is_after_hold
 
