@@ -95,20 +95,20 @@ def test_two_windows_keep_both_lines_and_a_conflict_keeps_the_drawing(tabs, shop
 
 
 def test_a_surveyed_ground_is_merged_shows_its_misfit_and_is_kept(tabs, shop):
-    survey = [[0, 0, 0, 0], [1, 0, 8, 0], [1, 1, 8, 8], [0, 1, 0, 8], [0.5, 0.50005, 4.3, 4]]
+    survey = [[0, 0, 0, 0], [1, 0, 8, 0], [1, 1, 8, 8], [0, 1, 0, 8], [0.5, 0.50005, 4.1, 4]]
     page = shop.open_editor(tabs)
     draw_line(page, LEFT)
     shop.save_elsewhere(ground=survey)
     assert save(page, shop.file)["ground"] == survey
     press(page, "ground")
-    expect(page.locator(".hint").first).to_contain_text("The 5 points fit to within 0.2")
+    expect(page.locator(".hint").first).to_contain_text("The 5 points fit to within 0.0")
 
-    drag(page, (0.5, 0.5), (0.54, 0.5))
+    drag(page, (0.5, 0.5), (0.53, 0.5))
     assert len(loads(page.locator("#viewer pre").text_content())["apps"]["door"]["params"]) == 4
     shop.save_elsewhere(ground=survey[:4])
     press(page, "Save")
     outcome(page).to_contain_text('"ground" was changed elsewhere')
-    assert save(page, shop.file)["ground"] == near(*survey[:4], (0.54, 0.5, 4.3, 4))
+    assert save(page, shop.file)["ground"] == near(*survey[:4], (0.53, 0.5, 4.1, 4))
 
 
 def test_a_save_that_is_overtaken_or_loses_its_answer_is_confirmed(tabs, shop):
