@@ -17,7 +17,7 @@ def areas_without_speed(mapping: GroundMap, aspect: float, speed: float) -> list
     """
     x, y = np.meshgrid((np.arange(_COLUMNS) + 0.5) / _COLUMNS, (np.arange(_ROWS) + 0.5) / _ROWS)
     points = np.column_stack([x.ravel(), y.ravel()])
-    is_blind = (mapping.depths(points) <= 0) | (mapping.least_speeds(points, aspect) > speed)
+    is_blind = (mapping.depths(points) <= 0) | (mapping.speed_floors(points, aspect) > speed)
 
     rectangles = []
     for row, cells in enumerate(is_blind.reshape(_ROWS, _COLUMNS)):

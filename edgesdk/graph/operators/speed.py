@@ -133,16 +133,16 @@ class Speed:
         sightings = self._memory.observe(track_ids(tracks), info.capture_mono_ns)
         speeds = []
         rows = zip(
-            sightings, objects, ground_points, self._least_speeds(anchors, info), strict=True
+            sightings, objects, ground_points, self._speed_floors(anchors, info), strict=True
         )
-        for sighting, estimate, (x, y), least_speed in rows:
+        for sighting, estimate, (x, y), speed_floor in rows:
             if estimate.track in context.estimates:
                 self._revise(sighting.entry, estimate, info)
             history = sighting.entry.history
             self._record(history, info.capture_mono_ns, x, y)
             covered_ns = history[-1].time_ns - history[0].time_ns
             has_enough_history = covered_ns * _MIN_HISTORY_DIVISOR >= self._over_ns
-            speed = _supported_speed(history, estimate, least_speed) if has_enough_history else None
+            speed = _supported_speed(history, estimate, speed_floor) if has_enough_history else None
             speeds.append(None if speed is None else round(speed, 3))
         return tracks.with_attribute(self._name, tuple(speeds))
 
@@ -155,12 +155,12 @@ class Speed:
         ground_points = self._on_ground(anchors, info).tolist()
         way = _Way()
         speed = None
-        rows = zip(sightings, ground_points, self._least_speeds(anchors, info), strict=True)
-        for (estimate, time_ns), (x, y), least_speed in rows:
+        rows = zip(sightings, ground_points, self._speed_floors(anchors, info), strict=True)
+        for (estimate, time_ns), (x, y), speed_floor in rows:
             self._revise(way, estimate, replace(info, capture_mono_ns=time_ns))
             self._record(way.history, time_ns, x, y)
             if way.history[-1].time_ns > way.history[0].time_ns:
-                speed = _supported_speed(way.history, estimate, least_speed)
+                speed = _supported_speed(way.history, estimate, speed_floor)
         return round(speed, 2) if speed is not None and speed <= _MAX_SPEED else None
 
     def _revise(self, way: _Way, estimate: ObjectEstimate, info: FrameInfo) -> None:
@@ -201,18 +201,18 @@ class Speed:
             return self._scale.to_ground(points)
         return np.asarray(points * (info.width, info.height) * self._scale)
 
-    def _least_speeds(self, points: NDArray[np.float64], info: FrameInfo) -> list[float]:
+    def _speed_floors(self, points: NDArray[np.float64], info: FrameInfo) -> list[float]:
         if not isinstance(self._scale, GroundMap):
             return [0.0] * len(points)
-        return list(self._scale.least_speeds(points, max(info.width, 1) / max(info.height, 1)))
+        return list(self._scale.speed_floors(points, max(info.width, 1) / max(info.height, 1)))
 
 
 def _supported_speed(
-    history: Sequence[_Position], estimate: ObjectEstimate, least_speed: float
+    history: Sequence[_Position], estimate: ObjectEstimate, speed_floor: float
 ) -> float | None:
     speed = _speed(history)
     is_person = estimate.label.lower() in PEOPLE
-    return speed if is_supported(speed, least_speed, is_person=is_person) else None
+    return speed if is_supported(speed, speed_floor, is_person=is_person) else None
 
 
 def _speed(history: Sequence[_Position]) -> float:

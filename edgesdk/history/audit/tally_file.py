@@ -33,6 +33,8 @@ _SECONDS = re.compile(r"\d[:.]\d\d[:.]\d\d(?!\d)")
 _HOUR_MS = HOUR // MILLISECOND
 _MIN_DAYTIME_MS = 6 * _HOUR_MS  # between the end of a night's tally and the time of its beginning
 _MAX_MIDNIGHT_GAP_MS = 4 * _HOUR_MS  # rows that are further apart may be of one morning and evening
+_MIN_SORTED_NIGHT_GAP_MS = 12 * _HOUR_MS  # between its last row after midnight and its first before
+_MIN_STEP_BACK_MS = 21 * _HOUR_MS  # from a row before midnight to the next one after it
 
 
 def tally_csv(tally: CrossingTally) -> Iterator[bytes]:
@@ -157,26 +159,30 @@ def _evening_start_ms(rows: Sequence[TallyRow], times_ms: Sequence[int]) -> int:
     gap_ms, gap_end_ms = max(((b - a, b) for a, b in pairwise(ordered)), default=(0, 0))
     fits_night = gap_ms >= max(_MIN_DAYTIME_MS, 2 * midnight_gap_ms) and times_ms[0] >= gap_end_ms
     directions = [row.cells["direction"].casefold() for row in rows]
+    lines = {row.cells["line"] for row in rows}
     has_start = directions[0] == "start"
-    is_one_period = has_start and directions.count("end") <= len(
-        {row.cells["line"] for row in rows}
-    )
+    is_one_period = has_start and directions.count("end") <= len(lines)
     if fits_night and (is_one_period or midnight_gap_ms <= _MAX_MIDNIGHT_GAP_MS):
         return gap_end_ms
 
     # A spreadsheet sorts the rows after midnight to the top.
-    is_doubtful = gap_ms > 12 * _HOUR_MS and midnight_gap_ms < _HOUR_MS and not has_start
-    is_doubtful |= fits_night
-    for (earlier, earlier_ms), (later, later_ms) in pairwise(zip(rows, times_ms, strict=True)):
-        # A tally of one whole day may go back to the morning for its next line or direction.
-        is_one_series = all(earlier.cells[name] == later.cells[name] for name in COLUMNS[1:])
-        begins_late = times_ms[0] - later_ms > _MIN_DAYTIME_MS
-        is_doubtful |= earlier_ms - later_ms > 21 * _HOUR_MS and (is_one_series or begins_late)
-    if is_doubtful:
+    may_be_sorted_night = gap_ms > _MIN_SORTED_NIGHT_GAP_MS and midnight_gap_ms < _HOUR_MS
+    if fits_night or (may_be_sorted_night and not has_start) or _steps_back_a_day(rows, times_ms):
         raise ValueError(
             "the times seem to pass midnight, but their days are uncertain; add a column date"
         )
     return 0
+
+
+def _steps_back_a_day(rows: Sequence[TallyRow], times_ms: Sequence[int]) -> bool:
+    """Returns whether a row just before midnight is followed by one that seems to be after it."""
+    for (earlier, earlier_ms), (later, later_ms) in pairwise(zip(rows, times_ms, strict=True)):
+        # A tally of one whole day may go back to the morning for its next line or direction.
+        is_one_series = all(earlier.cells[name] == later.cells[name] for name in COLUMNS[1:])
+        begins_late = times_ms[0] - later_ms > _MIN_DAYTIME_MS
+        if earlier_ms - later_ms > _MIN_STEP_BACK_MS and (is_one_series or begins_late):
+            return True
+    return False
 
 
 def _lacks_date(row: TallyRow) -> bool:

@@ -81,7 +81,7 @@ def _workbook_rows(data: bytes) -> Iterator[TallyRow]:
                 for row in _below(header, lines):
                     has_tally = True
                     yield row
-            elif header and sheet.sheet_state == "visible":
+            elif header and sheet.sheet_state == "visible" and any(any(row) for _, row in lines):
                 # It may continue the first, or be a draft or another observer's.
                 log.warning(
                     "the sheet %r is left out, because only the first tally of a workbook is read; "

@@ -26,18 +26,18 @@ def csv_lines(text: str, separator: str, start: int = 0) -> Iterator[Line]:
     """Yields the rows from the index *start* on. A quotation mark that is never closed ends with
     its line, so that it does not swallow the rows below. Raises UsageError."""
     number = text.count("\n", 0, start)
-    is_past_end = False
+    has_run_out_of_lines = False
 
     def lines() -> Iterator[str]:
-        nonlocal is_past_end
+        nonlocal has_run_out_of_lines
         # io.StringIO would hold a copy of four bytes per character.
         yield from (match[0] for match in _LINE.finditer(text, start))
-        is_past_end = True
+        has_run_out_of_lines = True
 
     try:
         for cells in csv.reader(lines(), delimiter=separator, skipinitialspace=True):
             # Only an open quotation mark makes the reader ask for more than the last line.
-            swallowed = _LINE.findall(cells[-1]) if is_past_end else []
+            swallowed = _LINE.findall(cells[-1]) if has_run_out_of_lines else []
             number += 1
             yield number, [*cells[:-1], swallowed[0]] if swallowed else cells
             for line in swallowed[1:]:

@@ -139,6 +139,11 @@ def test_a_workbook_loses_no_row_and_names_a_further_tally(read, caplog):
     assert "only the first tally of a workbook is read" in caplog.text
 
 
+def test_a_further_sheet_with_only_a_header_is_not_named(read, caplog):
+    assert len(read(as_workbook([HEADER, row(0)], [HEADER])).crossings) == 1
+    assert not caplog.text
+
+
 def with_blank_rows(count):
     with zipfile.ZipFile(data := io.BytesIO(), "w", zipfile.ZIP_DEFLATED) as archive:
         archive.writestr("xl/worksheets/1.xml", "<row/>" * count)

@@ -49,12 +49,13 @@ class GroundMap(NamedTuple):
         """Returns a number for each point whose sign changes at the horizon."""
         return self._projected(points)[:, 2]
 
-    def least_speeds(self, points: Array, aspect: float) -> Array:
+    def speed_floors(self, points: Array, aspect: float) -> Array:
         """Returns the speed in metres per second below which jitter spoils a measurement at each
         point. *aspect* is the frame's width over its height."""
         steps = np.array([(0, 0), (_STEP / aspect, 0), (0, _STEP)])
-        here, right, below = np.split(self.to_ground((steps[:, None] + points).reshape(-1, 2)), 3)
-        (across_x, across_y), (along_x, along_y) = (right - here).T, (below - here).T
+        stepped = self.to_ground((steps[:, None] + points).reshape(-1, 2))
+        origin, right, below = np.split(stepped, 3)
+        (across_x, across_y), (along_x, along_y) = (right - origin).T, (below - origin).T
         along = np.maximum(np.hypot(along_x, along_y), _MIN_LENGTH)
         # Where the horizon slants or bends, a step to the right also goes into the depth.
         perpendicular = abs(across_x * along_y - across_y * along_x) / along
@@ -73,9 +74,9 @@ def straightened(points: Array, lens: tuple[float, float]) -> Array:
     return np.column_stack([offsets + _CENTRE * divisors[:, None], divisors])
 
 
-def is_supported(speed: float, least_speed: float, *, is_person: bool) -> bool:
+def is_supported(speed: float, speed_floor: float, *, is_person: bool) -> bool:
     """Returns whether a measured *speed* is more than jitter.
 
     A person's must not vouch for itself, or only the worst errors would remain.
     """
-    return least_speed <= (WALKING_SPEED if is_person else max(speed, WALKING_SPEED))
+    return speed_floor <= (WALKING_SPEED if is_person else max(speed, WALKING_SPEED))
