@@ -21,7 +21,6 @@ from edgesdk.history.events.result_columns import (
     ResultLine,
     StoredTime,
     Totals,
-    ask_reader,
     columns_of,
     crossing_mentions,
     with_visits,
@@ -348,17 +347,3 @@ def _may_hold_events(column: ColumnType) -> bool:
         return column == column_types.JSON
     has_fields = bool(column.fields.keys() & {"items", "new", "crossed"})
     return has_fields and not _includes(column, BUILT_IN["classification"])
-
-
-def read_packed(files: Sequence[Path], start_ns: int, end_ns: int) -> list[list[ResultLine]]:
-    """Returns the results of a short period in each packed file, which a subprocess reads. Raises
-    HistoryError."""
-    if not files:
-        return []
-    request = list(map(str, files)), start_ns, end_ns
-    return ask_reader(f"{__name__}:_read_period", request, list[list[ResultLine]])
-
-
-def _read_period(request: bytes) -> bytes:
-    files, *span = msgspec.json.decode(request, type=tuple[list[str], int, int])
-    return msgspec.json.encode([list(PackedResults(Path(file)).results(*span)) for file in files])

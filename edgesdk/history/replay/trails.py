@@ -18,7 +18,6 @@ from edgesdk.history.events.result_columns import ResultLine, StoredOutput
 from edgesdk.history.replay.configured import PresentSettings
 from edgesdk.history.replay.recount import StoredCounting
 from edgesdk.history.store.archive import Archive
-from edgesdk.history.video.kept_reader import read_in_series
 from edgesdk.history.video.overlay import results_between
 from edgesdk.support.time_units import MICROSECOND
 from edgesdk.values import Detections
@@ -61,7 +60,7 @@ class StoredTrail:
         # Each reading of a packed hour scans its file, so the spans of an hour are read together.
         for _, grouped in groupby(spans, key=lambda span: span[0] // HOUR_US):
             of_hour = [(start * MICROSECOND, end * MICROSECOND) for start, end in grouped]
-            by_app = results_between(self._folder, of_hour[0][0], of_hour[-1][1], read_in_series)
+            by_app = results_between(self._folder, of_hour[0][0], of_hour[-1][1])
             results = by_app.get(self._app, [])
             times_ns = [result.captured.utc_ns for result in results]
             for span in of_hour:

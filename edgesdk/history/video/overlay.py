@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import os
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
 from edgesdk.capture.recording.files import hour_folder
 from edgesdk.history.events.cache import result_files
-from edgesdk.history.events.packed_results import read_packed
 from edgesdk.history.events.result_columns import ResultLine, decode_lines
+from edgesdk.history.video.packed_reader import read_packed
 from edgesdk.support.time_units import HOUR, SECOND
 
 HOLD_MS = 2000
@@ -41,14 +41,8 @@ Overlay = Mapping[str, Sequence[tuple[float, Sequence[OverlayBox]]]]
 """By application: the capture time in UTC milliseconds and the boxes of each analysed frame."""
 
 
-def results_between(
-    camera: Path,
-    start_ns: int,
-    end_ns: int,
-    read: Callable[[list[Path], int, int], list[list[ResultLine]]] = read_packed,
-) -> dict[str, list[ResultLine]]:
-    """Returns the results in the *camera* folder by application, in order. *read* reads the
-    packed files. Raises HistoryError."""
+def results_between(camera: Path, start_ns: int, end_ns: int) -> dict[str, list[ResultLine]]:
+    """Returns the results in the *camera* folder by application, in order. Raises HistoryError."""
     by_app: dict[str, list[ResultLine]] = {}
     packed: list[tuple[str, Path]] = []
     for begins_ns in range(start_ns - start_ns % HOUR, end_ns, HOUR):
@@ -57,7 +51,7 @@ def results_between(
             with suppress(FileNotFoundError), open(files.path(".jsonl"), "rb") as stream:
                 by_app.setdefault(files.app, []).extend(_lines_between(stream, start_ns, end_ns))
 
-    packed_results = read([file for _, file in packed], start_ns, end_ns)
+    packed_results = read_packed([file for _, file in packed], start_ns, end_ns)
     for (app, _), results in zip(packed, packed_results, strict=True):
         by_app.setdefault(app, []).extend(results)
     return {

@@ -4,7 +4,7 @@ import pytest
 
 from edgesdk.errors import HistoryError
 from edgesdk.history.sql.packing import pack_file
-from edgesdk.history.video import kept_reader
+from edgesdk.history.video import packed_reader
 from edgesdk.history.video.overlay import results_between
 from tests.history.scenes import seen, store_tracks
 from tests.history.stored import SECOND
@@ -18,16 +18,16 @@ def test_a_series_shares_a_process_that_ends_when_idle(tmp_path, monkeypatch):
 
     def read(second):
         start_ns = START + second * SECOND
-        results = results_between(tmp_path, start_ns, start_ns + SECOND, kept_reader.read_in_series)
+        results = results_between(tmp_path, start_ns, start_ns + SECOND)
         assert {(result.captured.utc_ns - START) // SECOND for result in results["yard"]} == {
             second
         }
-        return list(kept_reader._idle)
+        return list(packed_reader._idle)
 
-    monkeypatch.setattr(kept_reader, "_IDLE_S", PATIENCE)
+    monkeypatch.setattr(packed_reader, "_IDLE_S", PATIENCE)
     (child,) = read(0)
     assert read(3) == [child]
-    monkeypatch.setattr(kept_reader, "_IDLE_S", 0.0)
+    monkeypatch.setattr(packed_reader, "_IDLE_S", 0.0)
     read(1)
     wait_for(lambda: not child.is_running, "the end of the reader")
 

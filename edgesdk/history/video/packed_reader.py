@@ -25,7 +25,7 @@ _TIMEOUT_S = 60.0
 _idle: dict[Child, threading.Timer] = {}  # whoever removes a child owns it
 
 
-def read_in_series(files: Sequence[Path], start_ns: int, end_ns: int) -> list[list[ResultLine]]:
+def read_packed(files: Sequence[Path], start_ns: int, end_ns: int) -> list[list[ResultLine]]:
     """Returns the results of a period in each packed file. Thread-safe. Raises HistoryError."""
     if not files:
         return []
