@@ -139,8 +139,7 @@ class _Walk:
                 continue
             value = self._values.get(planned.index)
             if value is None:
-                if planned.custom is not None:
-                    reason = "its output is not stored, because it reads pixels"
+                if reason := self._why_unknown(planned):
                     unknown = Finding(planned.name, planned.location, None, reason)
                     chains.append(_Chain((*findings, unknown)))
                 continue
@@ -160,6 +159,18 @@ class _Walk:
             )
             chains.append(_Chain((*findings, *losses), is_for_other_classes))
         return chains or [_Chain(findings)]
+
+    def _why_unknown(self, planned: PlannedOperator) -> str:
+        """Returns why *planned* has no value, if it would have processed the object."""
+        if planned.custom is not None:
+            return "its output is not stored, because it reads pixels"
+        for index in planned.inputs:
+            source = self._plan.operators[index]
+            if source.role == "inference" and not source.is_private and index not in self._values:
+                return (
+                    "its outputs for these boxes are not stored; edgesdk run --from TIME adds them"
+                )
+        return ""
 
     def _pointed_at(self, detections: Detections) -> _DetectedObject | None:
         """Returns the detection that the user means: strong, and with the point near its middle."""

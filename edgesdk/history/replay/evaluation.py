@@ -145,11 +145,7 @@ class _Frame:
 
 class Evaluation:
     """Advances the operators of *graph* over *stored* frames: all, or *only* those with these
-    indices. A line that applications share has the origins of *app*.
-
-    Releases up to 0.11 stored the values of crops without their boxes. It takes those in their
-    order. If it *is_strict*, it does so only where the boxes are sure to be the same.
-    """
+    indices. A line that applications share has the origins of *app*."""
 
     def __init__(
         self,
@@ -157,10 +153,7 @@ class Evaluation:
         stored: StoredCamera,
         only: Container[int] | None = None,
         app: str = "",
-        *,
-        is_strict: bool = False,
     ) -> None:
-        self._is_strict = is_strict
         self._graph = graph
         self._stored = stored
         self._only = graph.stages if only is None else only
@@ -237,7 +230,7 @@ class Evaluation:
             return
         info, values = frame.info, self._stored.values
         place = (info.incarnation, info.sequence), info.capture_utc_ns
-        by_order = not self._is_strict or values.has_live_boxes(stage, *place)
+        by_order = values.has_live_boxes(stage, *place)
         if entry := values.crop_values(stage.planned.id, info, boxes, by_order=by_order):
             frame.values[stage.index] = entry.values
 
@@ -251,7 +244,7 @@ def rows_with_stored_crops(graph: StageGraph, stored: StoredCamera, rows: NDArra
             return 0  # it may choose otherwise in a second run
         indices.update(planned.index for planned in stage.box_sources)
 
-    frames = Evaluation(graph, stored, indices, is_strict=True).frames(rows)
+    frames = Evaluation(graph, stored, indices).frames(rows)
     for number, frame in enumerate(frames):
         lacks_crops = any(
             stage.boxes in frame.values and stage.index not in frame.values for stage in crop_stages

@@ -11,6 +11,8 @@ import pytest
 import edgesdk as edge
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.history.node_history import LiveHistory
+from edgesdk.history.replay.diagnosis import explain
+from edgesdk.history.replay.evaluation import evaluate
 from edgesdk.history.replay.runner import replay_node
 from edgesdk.history.replay.segment_messages import FillRequest
 from edgesdk.history.replay.segment_pipeline import _Collected
@@ -132,6 +134,23 @@ def test_only_a_custom_choice_of_crops_needs_decoding(cards, tmp_path, kind):
     run_live(tmp_path, app)
     with replay_node(Archive(tmp_path / "past"), [app], [], 0, NEVER) as node:
         assert node.inference.history.rows["door"]["decode"].any() == (kind == "in turn")
+
+
+@pytest.mark.parametrize("has_boxes", [True, False])
+def test_why_gives_no_label_that_may_be_another_objects(cards, tmp_path, has_boxes):
+    app = cascade(cards, "in turn")
+    live = run_live(tmp_path, app)
+    if not has_boxes:
+        drop_boxes(tmp_path)
+    archive = Archive(tmp_path / "past")
+    with replay_node(archive, [app], [], 0, NEVER) as node:
+        plan = node.inference.history.plan
+    rows = archive.frame_rows("door", 0, NEVER)
+    moment_ns = live[9]["captured"]["utc_ns"]
+
+    frame = evaluate(plan, "door", archive.root / "door", rows, moment_ns)
+    findings = explain(plan, frame, (0.1, 0.1))
+    assert ("are not stored" in str(findings)) != has_boxes
 
 
 @pytest.mark.parametrize("by_box", [True, False])
