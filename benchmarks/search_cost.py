@@ -91,7 +91,7 @@ def write_hour(camera: Path, hour_ns: int, tracks: int) -> None:
 
 
 def write_vectors(archive: Archive, random: np.random.Generator) -> None:
-    index = EventIndex(archive, lambda _: False)
+    index = EventIndex(archive)
     for hour in archive.hours():
         rows = []
         for track in index.events_of_hour(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterable
 from contextlib import suppress
@@ -67,6 +68,18 @@ class CameraAccess:
         """Returns whether the node has marked a camera's *folder* as its own."""
         mark = self._mark(folder)
         return mark is not None and mark.belongs_to(self.owner, folder)
+
+    def may_save_cache(self, folder: str, file: str) -> bool:
+        """Returns whether the cache *file* in a camera's *folder* may be written.
+
+        A command only renews its user's existing caches, so that it adds nothing to a history, and
+        leaves no file that the node cannot replace.
+        """
+        if self._node is not None:
+            return self.owns(folder)
+        with suppress(OSError):
+            return os.lstat(file).st_uid == os.geteuid()
+        return False
 
     def may_have_expired(self, folder: str, utc_ns: int) -> bool:
         """Returns whether the results of that time are older than the retention of *folder*."""

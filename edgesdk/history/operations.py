@@ -59,7 +59,7 @@ class HistoryOperations:
     ) -> None:
         self._archive = archive
         self._access = access
-        self._index = EventIndex(archive, access.owns)
+        self._index = EventIndex(archive, access.may_save_cache)
         self._counts = CountReader(archive, self._index, access, plan)
         self._frames = FrameDetails(archive, plan)
         self._marks = MarkOperations(archive, self._index, access, plan, node)

@@ -111,7 +111,7 @@ def _event_times(span: Span, camera: str, marks: Sequence[Verdict]) -> tuple[lis
     at_marks: list[int] = []
     elsewhere: list[int] = []
     with suppress(HistoryError):  # the newest video serves too
-        index = EventIndex(span.archive, owns=lambda camera: False)
+        index = EventIndex(span.archive)
         for event in index.search(query, [camera], node="").events:
             iou, _ = overlaps(np.array(event.box or (0, 0, 0, 0)), marked_boxes)
             times = at_marks if iou.any() else elsewhere

@@ -197,7 +197,7 @@ class CountExchange(NodeService):
 
     def _new_index(self) -> EventIndex:
         """Returns an index for one task. A lasting one would keep all hours that it has read."""
-        return EventIndex(self._archive, self._access().owns)
+        return EventIndex(self._archive, self._access().may_save_cache)
 
     def _folder(self, camera: str) -> Path:
         # Claiming the folder of a camera that has left would change its retention.

@@ -34,6 +34,7 @@ from edgesdk.history.events.cache import ResultFiles
 from edgesdk.history.events.memory import Memory
 from edgesdk.history.events.summary import Column, CounterKind
 from edgesdk.history.places.report import PlaceReport
+from edgesdk.history.store.hour_files import COUNTS_FILE
 from edgesdk.history.store.hour_folders import days_of, hours_of
 from edgesdk.support.time_units import DAY, MICROSECOND
 
@@ -294,7 +295,9 @@ class CountReader:
             return header.counts, header.error
 
         day = count_day(folder, read_hour, self._index.counter_logs)
-        may_save = day_ns + DAY < time.time_ns() and self._access.owns(camera)
+        may_save = day_ns + DAY < time.time_ns() and self._access.may_save_cache(
+            camera, f"{folder}/{COUNTS_FILE}"
+        )
         is_saved = may_save and save_day(folder, day)
         self._unsaved.put(folder, day if not is_saved and day.is_current(folder) else None)
         return day

@@ -181,12 +181,15 @@ class FoundEvents(NamedTuple):
 class EventIndex:
     """Reads events through their caches, and updates those that are outdated. Thread-safe.
 
-    *owns* returns whether this node may write to a camera's folder. Methods raise HistoryError.
+    *may_save* takes a camera's folder name and the path of a cache in it, and returns whether that
+    may be written. Without it, none is. Methods raise HistoryError.
     """
 
-    def __init__(self, archive: Archive, owns: Callable[[str], bool]) -> None:
+    def __init__(
+        self, archive: Archive, may_save: Callable[[str, str], bool] | None = None
+    ) -> None:
         self._archive = archive
-        self._owns = owns
+        self._may_save = may_save
         self._subprocess_lock = threading.Lock()
         self._overviews: Memory[ResultFiles, CacheHeader] = Memory(_MAX_OVERVIEWS)
         self._headers: Memory[ResultFiles, CacheHeader] = Memory(_MAX_HEADERS)
@@ -492,8 +495,9 @@ class EventIndex:
     def _keep(self, files: ResultFiles, cached: CachedEvents, *, save: bool) -> None:
         self._remember(files, cached.header)
         is_saved = False
-        with suppress(OSError):  # on a full or read-only disk, memory is the only cache
-            is_saved = save and self._owns(_camera(files)) and save_cache(files, cached)
+        if save and self._may_save and self._may_save(_camera(files), files.path(EVENTS_SUFFIX)):
+            with suppress(OSError):  # on a full or read-only disk, memory is the only cache
+                is_saved = save_cache(files, cached)
 
         pipeline = _camera(files), files.app
         newest_folder, _ = self._growing.get(pipeline, ("", None))

@@ -72,7 +72,7 @@ class CounterReader:
         self._classes = classes
         self._archive = Archive(root or Path())
         self._access = CameraAccess(self._archive.root, node, config)
-        self._index = EventIndex(self._archive, self._access.owns)
+        self._index = EventIndex(self._archive, self._access.may_save_cache)
         self._folder: Path | None = None
         self._fingerprint: object = None
         self._sent: dict[int, CounterHistory] = {}
@@ -231,7 +231,7 @@ class CounterReader:
             )
 
         if update.cursor != self._cursor:  # an index keeps all hours that it has read
-            self._index = EventIndex(self._archive, self._access.owns)
+            self._index = EventIndex(self._archive, self._access.may_save_cache)
         self.state = update.state
         self._cursor = update.cursor
         self._sent = {

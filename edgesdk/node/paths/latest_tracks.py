@@ -105,7 +105,7 @@ class LatestTracks:
     def _latest_spans(self, archive: Archive) -> list[TimeSpan]:
         """Returns the times of the latest stored tracks."""
         query = EventQuery(kind="track", limit=_MAX_TRACKS)
-        events = EventIndex(archive, lambda _: False).search(query, [self._camera], "").events
+        events = EventIndex(archive).search(query, [self._camera], "").events
         spans: list[TimeSpan] = []
         for event in events:
             end_us = min(event.end_us, event.start_us + _MAX_TRACK_US) + _MARGIN_US

@@ -64,7 +64,7 @@ class SearchedTracks:
         self._recent = 0, self.new_index()
 
     def new_index(self) -> EventIndex:
-        return EventIndex(self.archive, self.access.owns)
+        return EventIndex(self.archive, self.access.may_save_cache)
 
     def hours(
         self, cameras: Iterable[str], start_us: int = 0, end_us: int = LATEST_US

@@ -72,7 +72,7 @@ class CountingNode:
             print(json.dumps(record), file=lines)
 
     def counts(self):
-        index = EventIndex(Archive(self.root), lambda camera: True)
+        index = EventIndex(Archive(self.root), lambda *_: True)
         return CameraCounts("door", self.folder, index)
 
     def send_to(self, *others):

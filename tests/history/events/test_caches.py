@@ -112,9 +112,9 @@ def test_a_search_replaces_a_damaged_cache(tmp_path, at):
     data[at] ^= 1
     file.write_bytes(data)
 
-    assert len(search(EventIndex(Archive(tmp_path), lambda _: False))) == 2
+    assert len(search(EventIndex(Archive(tmp_path)))) == 2
     assert file.read_bytes() == data, "a history of another node stays as it is"
-    assert len(search(EventIndex(Archive(tmp_path), lambda _: True))) == 2
+    assert len(search(EventIndex(Archive(tmp_path), lambda *_: True))) == 2
     assert file.read_bytes() == intact
 
 
@@ -140,6 +140,23 @@ def test_caches_of_another_version_are_replaced_in_the_background(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("caches", ["own", "foreign", "none"])
+def test_a_command_renews_only_the_caches_of_its_user(tmp_path, monkeypatch, caches):
+    files = store_hour(tmp_path)
+    day = str(Path(files.folder).parent)
+    if caches != "none":
+        Path(files.path(".events")).write_text("edgesdk events 3\n{}\n{}\n{}")
+        Path(day, "counts.cache").write_text("edgesdk counts 2\n{}")
+    if caches == "foreign":
+        monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
+
+    period = dict.fromkeys(("from", "to"), Path(day).name)
+    for _ in range(2):  # renewing an hour's cache outdates the day's
+        HistoryPage(tmp_path, lambda: None).call("counts", period)
+    assert bool(cache.read_cache(files)) == days.is_day_cached(day) == (caches == "own")
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["cached", "uncached", "read-only"])
 def test_a_long_search_keeps_few_events_in_memory(tmp_path, monkeypatch, state):
     monkeypatch.setattr(index, "_MAX_HEADERS", 2)
@@ -151,7 +168,7 @@ def test_a_long_search_keeps_few_events_in_memory(tmp_path, monkeypatch, state):
             refresh_hour(folder)
 
     before = events_in_memory()
-    events = EventIndex(Archive(tmp_path), lambda _: state != "read-only")
+    events = EventIndex(Archive(tmp_path), lambda *_: state != "read-only")
     assert len(search(events)) == 16
     assert events_in_memory() - before <= 2
 
@@ -163,7 +180,7 @@ def test_a_long_search_keeps_few_events_in_memory(tmp_path, monkeypatch, state):
 
 def test_an_open_page_keeps_only_the_events_of_the_current_hour(tmp_path):
     before = events_in_memory()
-    events = EventIndex(Archive(tmp_path), lambda _: True)
+    events = EventIndex(Archive(tmp_path), lambda *_: True)
     kept = []
     for hour in range(4):
         store_hour(tmp_path, hour)
