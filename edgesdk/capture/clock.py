@@ -257,6 +257,8 @@ class MediaTime:
     def __init__(self) -> None:
         self.jumps = 0
         """The number of jumps that were removed."""
+        self.is_cut = False
+        """Whether the last frame follows a jump in which an object may have come or gone."""
         self._media_ns = 0
         self._last_stamp_ns: int | None = None
         self._last_step_ns: int | None = None
@@ -265,6 +267,7 @@ class MediaTime:
 
     def place(self, stamp_ns: int | None, frame_ns: int) -> int:
         """Returns the media time of the next frame. *frame_ns* is the nominal frame interval."""
+        self.is_cut = False
         previous_stamp_ns = self._last_stamp_ns
         self._last_stamp_ns = stamp_ns
         if previous_stamp_ns is not None and stamp_ns is not None:
@@ -290,6 +293,7 @@ class MediaTime:
         is_forward_jump = step_ns > JUMP_NS and step_ns > JUMP_RATIO * typical_step_ns
         if step_ns < 0 or is_forward_jump:
             self.jumps += 1
+            self.is_cut = abs(step_ns) > JUMP_NS
             self._lead_ns = 0
             return substitute_step_ns
 

@@ -34,7 +34,7 @@ __all__ = [
     "watched_pixels",
 ]
 
-_TAG = struct.Struct("<QqqQQqII??")
+_TAG = struct.Struct("<QqqQQqII??I")
 TAG_BYTES = _TAG.size
 # Six 1080p frames in I420: three such rings fit into a container's default 64 MB of /dev/shm.
 _RING_BYTES = 19_000_000
@@ -111,7 +111,8 @@ class FrameTag(NamedTuple):
     *epoch* is the ring's, but keeps increasing if the ring is lost and created again. *shed* counts
     the worker's frames so far that were needed, but not decoded for lack of CPU time.
     *delay_ns*, *has_detail* and *has_assumed_rate* are as in DecodedFrame. *full_width* and
-    *full_height* are the main stream's if the pixels are a sub-stream's, and otherwise 0.
+    *full_height* are the main stream's if the pixels are a sub-stream's, and otherwise 0. *cuts*
+    counts the jumps of several seconds that were removed from a file's timestamps so far.
     """
 
     sequence: int
@@ -124,6 +125,7 @@ class FrameTag(NamedTuple):
     full_height: int = 0
     has_detail: bool = False
     has_assumed_rate: bool = False
+    cuts: int = 0
 
     def write(self, slot: NDArray[np.uint8], offset: int) -> None:
         _TAG.pack_into(slot.data, offset, *self)

@@ -103,7 +103,8 @@ class Publisher:
         self._keyframe_interval_ns = 0
         self._budget = DecodeBudget()
         self._last_measurement: tuple[int, int] | None = None  # CPU time and capture time
-        self._shed_frames = 0  # see FrameTag
+        self.cuts = 0  # see FrameTag
+        self._shed_frames = 0  # likewise
         self._tagged_shed_frames = 0  # the count in the newest published tag
 
         # The status.
@@ -278,6 +279,7 @@ class Publisher:
             shed=self._shed_frames,
             delay_ns=decoded.delay_ns,
             has_assumed_rate=decoded.has_assumed_rate,
+            cuts=self.cuts,
         )
 
     def _deliver(

@@ -345,6 +345,7 @@ def _play_rounds(
         for frame in reader:
             if source.kind is not Kind.RECORDING:  # a recording has its own capture times
                 last_media_ns = timeline.place(frame.media_ns, _frame_interval_ns(frame))
+                publisher.cuts += timeline.is_cut
                 if first_media_ns is None:
                     first_media_ns = last_media_ns
                 frame.media_ns = last_media_ns + earlier_rounds_ns

@@ -20,6 +20,12 @@ class Arrivals:
         self._last: FrameInfo | None = None
         self._interval_ns = 0.0  # between two of the source's frames
         self._has_loss = False
+        self._cuts = 0
+
+    def follows_cut(self, cuts: int) -> bool:
+        """Takes a file's number of *cuts* so far, and returns whether there is a new one."""
+        previous_cuts, self._cuts = self._cuts, cuts
+        return cuts > previous_cuts
 
     def note_loss(self) -> None:
         """Notes that a frame since the last one is lost, or shows nothing of what happens."""
@@ -54,6 +60,19 @@ class LostFrames:
     def __init__(self) -> None:
         self._expected: deque[tuple[int, int]] = deque(maxlen=_MAX_FRAMES)  # with their run
         self._run = 0  # a held frame begins a new one
+        self._cuts_ns: deque[int] = deque(maxlen=_MAX_FRAMES)
+
+    def note_cut(self, captured_ns: int) -> None:
+        """Notes that an unknown time is missing before the frame of *captured_ns*."""
+        self._cuts_ns.append(captured_ns)
+
+    def follows_cut(self, captured_ns: int) -> bool:
+        """Returns whether the video was cut since the last call."""
+        has_cut = False
+        while self._cuts_ns and self._cuts_ns[0] <= captured_ns:
+            self._cuts_ns.popleft()
+            has_cut = True
+        return has_cut
 
     def hold(self) -> None:
         self._run += 1

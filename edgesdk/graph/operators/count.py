@@ -411,6 +411,7 @@ class ZoneCount:
                     context,
                     is_confirmed=visit.inside or has_passed,
                     began_inside=inside_flags[0],
+                    is_counted=visit.counted,
                 )
 
             if visit.inside:

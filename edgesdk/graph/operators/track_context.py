@@ -74,6 +74,7 @@ class TrackContext(NamedTuple):
             detects them. They stay as they were.
         motions: The tracks that have been compared with a moving view, by id.
         follows_loss: Whether frames were lost for seconds since the tracker's last one.
+        follows_cut: Whether a jump of a file's timestamps was removed since then.
     """
 
     detected_ids: NDArray[np.int64] | None = None
@@ -88,6 +89,7 @@ class TrackContext(NamedTuple):
     unobserved_ids: frozenset[int] = frozenset()
     motions: Mapping[int, TrackMotion] = MappingProxyType({})
     follows_loss: bool = False
+    follows_cut: bool = False
 
     def motion_of(self, track: int) -> TrackMotion:
         return self.motions.get(track, TrackMotion.CARRIED if self.view_moves else TrackMotion.OWN)

@@ -40,7 +40,8 @@ _RESET_POLL_S = 0.1
 _MAX_TOTALS = 20_000  # bounds what peers can add
 
 _Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 53)]
-_OpenStays = Annotated[int, msgspec.Meta(ge=0, le=1 << 16)]  # each becomes an item of a record
+OpenStays = dict[str, Annotated[int, msgspec.Meta(ge=0, le=1 << 16)]]
+"""Counts a zone's stays that have not ended, by class. Each becomes an item of a record."""
 
 
 class TotalName(NamedTuple):
@@ -71,7 +72,7 @@ class Total(msgspec.Struct, kw_only=True):
     resets: _Count = 0
     day: _Count = 0
     day_counts: dict[str, _Count] = {}
-    open_stays: dict[str, _OpenStays] = {}
+    open_stays: OpenStays = {}
 
     def on_day(self, day: int) -> Mapping[str, int]:
         """Returns the counts of the day that began at *day*, unless a later one has begun."""
@@ -175,7 +176,7 @@ class TotalsStore:
         now: int,
         at_s: float | None = None,
         created_ns: float = math.inf,
-        open_stays: dict[str, int] | None = None,
+        open_stays: OpenStays | None = None,
     ) -> Mapping[str, int]:
         """Adds *increments*, by field, to the total *name*, notes *now* and *open_stays*, and
         returns its counts.

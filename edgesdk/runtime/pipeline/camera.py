@@ -678,6 +678,8 @@ class CameraFeed:
         self._processed_ns = times.mono_ns
         info = self._frame_info(frame, tag, times)
         self.pipeline.tracking.has_assumed_rate |= tag.has_assumed_rate
+        if tag.cuts:
+            self.pipeline.tracking.note_cuts(tag.cuts, info)
         delay_ns = tag.delay_ns + times.local_ns - times.mono_ns
         self._producer.on_frame(reader, frame, info, self._demand, now_ns)
         recording = self._recording

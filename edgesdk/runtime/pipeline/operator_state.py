@@ -17,12 +17,14 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
 from edgesdk.errors import EdgeError, UsageError
+from edgesdk.graph.operators.count import ZoneCount
 from edgesdk.graph.plan import Step
+from edgesdk.runtime.accounting.totals import OpenStays
 from edgesdk.runtime.execution.operator_threads import UserOperatorRunner, run_call
 from edgesdk.runtime.execution.request import Outcome
 from edgesdk.runtime.pipeline.stages import Stage, StageGraph
@@ -53,15 +55,25 @@ Key = tuple[str, ...]
 """Identifies a state: (camera, operator id, application), or without the application if the state
 serves all. An operator's id is the same on every node."""
 
-States = dict[Key, tuple[Any, int]]
-"""Each state, with the nanoseconds to add to its times to convert them to this node's clock."""
+
+class ReceivedState(NamedTuple):
+    """Holds a *state*, the nanoseconds that convert its times to this node's clock, and the
+    *open_stays* of :class:`OperatorState`."""
+
+    state: Any
+    clock_offset_ns: int
+    open_stays: Mapping[str, int]
+
+
+States = dict[Key, ReceivedState]
 
 
 class OperatorState(msgspec.Struct, frozen=True, kw_only=True):
     """Holds the state of one operator on one camera.
 
     *apps* use this instance of the operator: isolated applications each have their own. Earlier
-    releases send none, and their state serves all applications.
+    releases send none, and their state serves all applications. A zone's *open_stays* are beside
+    its *state*, because release 0.11 refuses a state with further fields.
     """
 
     camera: str
@@ -69,6 +81,7 @@ class OperatorState(msgspec.Struct, frozen=True, kw_only=True):
     name: str = ""
     state: Any = None
     apps: tuple[str, ...] = ()
+    open_stays: OpenStays = {}
 
 
 class NotMoved(msgspec.Struct, frozen=True, kw_only=True):
@@ -148,14 +161,15 @@ def export_states(
             not_moved.append(NotMoved(**identity, why=_export_failure_reason(outcome, wait_s)))
             continue
 
-        (data,) = outcome.values
+        data, open_stays = outcome.values[0]
         if len(data) > remaining_bytes:
             reason = "too many states are being transferred at once"
             not_moved.append(NotMoved(**identity, why=reason))
             continue
         remaining_bytes -= len(data)
         apps = tuple(sorted(planned.applications))
-        states.append(OperatorState(**identity, state=msgspec.msgpack.decode(data), apps=apps))
+        state = msgspec.msgpack.decode(data)
+        states.append(OperatorState(**identity, state=state, apps=apps, open_stays=open_stays))
 
     cameras = sorted({camera for _, camera in streams})
     return StateBundle(
@@ -233,7 +247,7 @@ def states_of(bundle: StateBundle, now_ns: int) -> States:
         shared_key = (state.camera, state.operator)
         app_keys: list[Key] = [(*shared_key, app) for app in state.apps]
         for key in app_keys or [shared_key]:
-            states[key] = (state.state, clock_offset_ns)
+            states[key] = ReceivedState(state.state, clock_offset_ns, state.open_stays)
     return states
 
 
@@ -301,12 +315,12 @@ def restore(graph: StageGraph, states: States, before: StageGraph | None = None)
             continue
 
         entry = _state_for(stage, graph.camera, states)
-        was_restored = entry is not None and _restore_stage(stage, graph.camera, *entry)
+        was_restored = entry is not None and _restore_stage(stage, graph.camera, entry)
         if not was_restored and stage.planned.kind == "track":
             stages_with_new_ids.add(stage.index)
 
 
-def _state_for(stage: Stage, camera: str, states: States) -> tuple[Any, int] | None:
+def _state_for(stage: Stage, camera: str, states: States) -> ReceivedState | None:
     """Returns the entry for one of the stage's applications, or else the one that serves all."""
     for app in stage.planned.applications:
         key = (camera, stage.planned.id, app)
@@ -315,19 +329,21 @@ def _state_for(stage: Stage, camera: str, states: States) -> tuple[Any, int] | N
     return states.get((camera, stage.planned.id))
 
 
-def _restore_stage(stage: Stage, camera: str, state: Any, clock_offset_ns: int) -> bool:
-    """Imports *state* into *stage*. If that fails, it restarts the stage and returns False."""
+def _restore_stage(stage: Stage, camera: str, received: ReceivedState) -> bool:
+    """Imports a state into *stage*. If that fails, it restarts the stage and returns False."""
     import_state: Callable[[Any, int], None] | None = getattr(stage.start(), "import_state", None)
     try:
         if import_state is None:
             raise TypeError("the operator cannot import state")
-        import_state(state, clock_offset_ns)
+        import_state(received.state, received.clock_offset_ns)
     except Exception as error:  # user code, with a state from another node
         log.warning("%s on %s starts without its earlier state: %s", stage.where, camera, error)
         stage.discard()
         stage.start()
         return False
 
+    if isinstance(stage.step, ZoneCount):
+        stage.step.stays.inherit(received.open_stays)
     stage.has_imported_state = True
     log.info("%s on %s continues with its earlier state", stage.where, camera)
     return True
@@ -341,8 +357,8 @@ def _boot_id() -> str:
         return ""
 
 
-def _export_step(step: Step | None) -> bytes:
-    """Returns the state of *step*, an operator's instance, as msgpack.
+def _export_step(step: Step | None) -> tuple[bytes, OpenStays]:
+    """Returns the state of *step*, an operator's instance, as msgpack, and its open stays.
 
     Raises UsageError, and any exception from user code.
     """
@@ -358,7 +374,7 @@ def _export_step(step: Step | None) -> bytes:
     data = msgspec.msgpack.encode(state)
     if len(data) > MAX_STATE_BYTES:
         raise UsageError(f"its state is larger than {MAX_STATE_BYTES} bytes")
-    return data
+    return data, step.stays.open_stays if isinstance(step, ZoneCount) else {}
 
 
 def _unsupported_part(value: Any, depth: int = 0) -> str | None:

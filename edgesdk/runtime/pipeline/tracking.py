@@ -51,9 +51,11 @@ MODEL_RANK_KEY = "model rank"
 rank and the detector's id follow."""
 LOSS_KEY = "follows loss"
 """Stored for each analysed frame before which frames were lost for seconds."""
+CUT_KEY = "follows cut"
+"""Stored for each analysed frame before which a jump of a file's timestamps was removed."""
 ASSUMED_RATE_KEY = "assumed rate"
 """Stored for each analysed frame whose time comes from an assumed frame rate."""
-KEYS_BEYOND_PIXELS = SWEEPING_KEY, MODEL_RANK_KEY, LOSS_KEY, ASSUMED_RATE_KEY
+KEYS_BEYOND_PIXELS = SWEEPING_KEY, MODEL_RANK_KEY, LOSS_KEY, CUT_KEY, ASSUMED_RATE_KEY
 """Begin the keys that a replay cannot derive from the video."""
 
 CounterWithTotals = TrackCount | ZoneCount | LineCount
@@ -151,6 +153,12 @@ class Tracking:
             for previous_stage, previous_tracker in trackers_in(previous._graph):
                 if stage.planned.applications & previous_stage.planned.applications:
                     tracker.continue_ids(previous_tracker)
+
+    def note_cuts(self, cuts: int, info: FrameInfo) -> None:
+        """Notes how often a file's timestamps have jumped by seconds, up to the frame *info*."""
+        if self.arrivals.follows_cut(cuts):
+            for lost_frames in self._lost_frames.values():
+                lost_frames.note_cut(info.capture_mono_ns)
 
     def note_arrival(self, active: ActiveStages, info: FrameInfo) -> None:
         """Notes any frame with its *active* stages, unless it shows nothing of what happens."""
@@ -331,8 +339,11 @@ class Tracking:
         context = stage.step.context
         if self._is_sweeping(frame):
             context = context._replace(is_searching=True)
-        if self._follows_loss(stage, frame.info):
+        lost_frames, info = self._lost_frames[stage.index], frame.info
+        if self._kept_flag(LOSS_KEY, info, lost_frames.follows_gap(info.capture_mono_ns)):
             context = context._replace(follows_loss=True)
+        if self._kept_flag(CUT_KEY, info, lost_frames.follows_cut(info.capture_mono_ns)):
+            context = context._replace(follows_cut=True)
         if self.has_assumed_rate:
             self._keep(ASSUMED_RATE_KEY, frame.info, True)
 
@@ -353,13 +364,13 @@ class Tracking:
             context = context._replace(motions=motions)
         return context if is_pan is None else context._replace(view_moves=True, is_pan=is_pan)
 
-    def _follows_loss(self, tracker: Stage, info: FrameInfo) -> bool:
-        follows_loss = self._lost_frames[tracker.index].follows_gap(info.capture_mono_ns)
+    def _kept_flag(self, key: str, info: FrameInfo, is_set: bool) -> bool:
+        """Returns whether a frame's flag *is_set*, or was when it was live. It stores a set one."""
         if self._replay is not None:
-            return follows_loss or bool(self._stored(LOSS_KEY, info))
-        if follows_loss:
-            self._keep(LOSS_KEY, info, True)
-        return follows_loss
+            return is_set or bool(self._stored(key, info))
+        if is_set:
+            self._keep(key, info, True)
+        return is_set
 
     def _keep_view_speed(self, speed: float, info: FrameInfo) -> float:
         """Stores *speed*, and returns it as a recount will read it."""

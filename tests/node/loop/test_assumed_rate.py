@@ -40,7 +40,8 @@ def images():
         yield image
 
 
-def write_video(path, rate, **tags):
+def write_video(path, rate, jump=(0, 0), **tags):
+    """*jump* has a frame's number, and the frames that the timestamps leave out before it."""
     options = {"movflags": "use_metadata_tags"} if tags else {}
     with av.open(str(path), "w", options=options) as container:
         container.metadata.update(tags)
@@ -48,8 +49,10 @@ def write_video(path, rate, **tags):
             ("mjpeg", "yuvj420p") if path.suffix == ".mjpeg" else ("libx264", "yuv420p")
         )
         stream = container.add_stream(codec, rate=rate, width=160, height=96, pix_fmt=pix_fmt)
-        for image in images():
-            container.mux(stream.encode(av.VideoFrame.from_ndarray(image, format="bgr24")))
+        for number, image in enumerate(images()):
+            frame = av.VideoFrame.from_ndarray(image, format="bgr24")
+            frame.pts = number + (jump[1] if number >= jump[0] else 0)
+            container.mux(stream.encode(frame))
         container.mux(stream.encode())
     return path
 
@@ -81,6 +84,14 @@ def test_an_assumed_rate_gives_no_values_and_names_the_setting(tmp_path, caplog,
 
     assert figures(source) == {"speeds": [None], "stays": [], "unmeasured": 1, "others": {None}}
     assert caplog.text.count("pass the true rate as fps=N") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("frame", "stays"), [(15, []), (70, [1.6])])
+def test_a_stay_across_a_pause_in_a_file_has_no_length(tmp_path, frame, stays):
+    found = figures(write_video(tmp_path / "export.mkv", FPS, jump=(frame, 600 * FPS)))
+    assert found["stays"] == pytest.approx(stays, abs=0.15)
+    assert found["unmeasured"] == 1 - len(stays)
 
 
 @pytest.mark.slow

@@ -158,7 +158,7 @@ def test_state_that_is_not_plain_data_is_not_moved_and_the_reason_is_given(state
 
 def test_a_state_is_copied_the_operator_goes_on_changing_its_own():
     state = {"list": [1]}
-    taken = _export_step(Keeper(state))
+    taken, _ = _export_step(Keeper(state))
     state["list"].append(2)
     assert msgspec.msgpack.decode(taken) == {"list": [1]}
 

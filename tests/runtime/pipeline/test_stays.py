@@ -2,14 +2,20 @@
 
 import random
 from collections import Counter
+from types import SimpleNamespace
 
+import msgspec
 import numpy as np
 import pytest
 
 import edgesdk as edge
 from edgesdk.graph.frames import FrameInfo, FrameView, with_camera_detections
+from edgesdk.history.store.blank_history import BlankHistory
 from edgesdk.runtime.accounting.totals import TotalsStore
 from edgesdk.runtime.execution.request import ImageRegion
+from edgesdk.runtime.pipeline.operator_state import StateBundle, export_states, restore, states_of
+from edgesdk.runtime.pipeline.services import Replay
+from edgesdk.runtime.pipeline.tracking import LOSS_KEY
 from edgesdk.support.time_units import SECOND
 from tests.runtime.mock_node import MockNode, mock_detect
 
@@ -21,7 +27,7 @@ ARRIVAL = list(range(SPOT - 120, SPOT, 10))
 DEPARTURE = ARRIVAL[::-1]
 WALK_S = 3.8  # of both, within the zone
 ZONE = [(0.2, 0.2), (0.8, 0.2), (0.8, 1), (0.2, 1)]
-INTERRUPTIONS = "pause", "freeze", "overrun", "failure", "reconnection", "restart"
+INTERRUPTIONS = "pause", "freeze", "overrun", "failure", "reconnection", "restart", "migration"
 
 
 @edge.app
@@ -33,7 +39,10 @@ def queue(camera, *, model: str, hold: str):
 class Scene:
     """Shows one spot to a node, in simulated time, and collects its zone's values."""
 
-    def __init__(self, state, *, has_lists=False, has_traffic=False, hold="2s", jitter_s=0.0):
+    def __init__(
+        self, state, *, has_lists=False, has_traffic=False, hold="2s", jitter_s=0.0, history=None
+    ):
+        self._history = history
         self._app = queue.with_params(model="camera" if has_lists else "detect", hold=hold)
         self._jitter_s = jitter_s
         self._rng = random.Random(0)
@@ -46,7 +55,9 @@ class Scene:
 
     def _start_node(self):
         self._incarnation += 1
-        self._nodes.append(MockNode([self._app], size=SIZE, totals=self._totals))
+        self._nodes.append(
+            MockNode([self._app], size=SIZE, totals=self._totals, history=self._history)
+        )
 
     def play(self, presence, interruption=None, missed=range(0)):
         """Plays one frame for each left edge in *presence*, with *missed* inferences."""
@@ -68,6 +79,16 @@ class Scene:
             self._incarnation += 1
         elif interruption == "restart":
             self._start_node()
+        elif interruption == "migration":
+            self._migrate()
+
+    def _migrate(self):
+        graph = self._nodes[-1].pipeline.graph
+        dispatcher = SimpleNamespace(post=lambda calls: [call() for call in calls])
+        bundle = export_states([graph], [("queue", graph.camera)], dispatcher, None)
+        bundle = msgspec.msgpack.decode(msgspec.msgpack.encode(bundle), type=StateBundle)
+        self._start_node()
+        restore(self._nodes[-1].pipeline.graph, states_of(bundle, bundle.taken_ns))
 
     def _send(self, left, *, has_list):
         image = np.full(SIZE[::-1], 90, np.uint8)
@@ -175,6 +196,16 @@ def test_a_brief_interruption_costs_no_length(make_scene, interruption):
     assert scene.take() == (1, 0, [pytest.approx(30 + WALK_S, abs=0.5)])
 
 
+@pytest.mark.parametrize("frames_before", [3, 20, 34])
+def test_a_migration_neither_loses_a_stay_nor_adds_one(make_scene, frames_before):
+    scene = make_scene()
+    presence = ARRIVAL + there(2) + DEPARTURE + away(60)
+    scene.play(presence[: 5 + frames_before])
+    scene.play([], "migration")
+    scene.play(presence[5 + frames_before :])
+    assert scene.take() == (1, 1, [])
+
+
 @pytest.mark.parametrize("misses", [1, 2, 3])
 def test_missed_detections_behind_the_gate_do_not_split_a_stay(make_scene, misses):
     scene = make_scene()
@@ -195,3 +226,25 @@ def test_uneven_times_and_a_short_hold_cost_no_length(make_scene, options):
     for _ in range(4):
         scene.play(ARRIVAL + there(30) + DEPARTURE[:4] + away(40))
         assert scene.take() == (1, 0, [pytest.approx(32.6, abs=0.6)])
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_a_gated_replay_takes_only_stored_gaps_for_gaps(tmp_path, is_stored):
+    """It gets none of the held frames, so a still visitor looks like a camera that has paused."""
+
+    class StoredGaps(BlankHistory, Replay):
+        def gate(self, camera, operator, info):
+            return is_stored if operator == LOSS_KEY else None
+
+        def keep(self, *_):
+            pass
+
+        keep_gate = keep
+
+    scene = Scene(tmp_path, history=StoredGaps())
+    scene.play(away(5) + ARRIVAL + there(1))
+    scene.play(there(8), "freeze")
+    scene.play(there(1) + DEPARTURE + away(15))
+    expected = (1, 1, []) if is_stored else (1, 0, [pytest.approx(10 + WALK_S, abs=0.5)])
+    assert scene.take() == expected
+    scene.close()

@@ -61,7 +61,7 @@ class Stays:
 
     A stay ends once its object has been outside or unseen for 2.5 s. It has a length only if its
     start and its end were both seen. Neither is seen during a pan, before the first frame, or in a
-    gap: 2.5 s in which no frame was analysed or held by a gate.
+    gap: 2.5 s in which no frame was analysed or held by a gate, or a cut in a video.
     """
 
     def __init__(self) -> None:
@@ -111,6 +111,7 @@ class Stays:
             is_gap = not 0 <= elapsed_ns < GRACE_NS
         else:
             is_gap = context.follows_loss and elapsed_ns >= GRACE_NS
+        is_gap |= context.follows_cut
         if is_gap:  # another object may be there now
             for stay in self._stays.values():
                 stay.has_start = False
@@ -154,9 +155,10 @@ class Stays:
         *,
         is_confirmed: bool,
         began_inside: bool,
+        is_counted: bool,
     ) -> None:
         """Notes an object inside. A new track *began_inside* if it was there before the tracker
-        confirmed it."""
+        confirmed it. It *is_counted* if its entry was, perhaps by the node that sent the state."""
         is_own_motion = context.motion_of(estimate.track) is TrackMotion.OWN
         stay = self._stays.get(estimate.track)
         if stay is None:
@@ -169,6 +171,8 @@ class Stays:
             outruns_view = is_own_motion and estimate.track in context.motions
             stay.has_start = first_ns > self._settled_ns or outruns_view
             stay.is_carried = not is_own_motion
+            if is_counted and is_confirmed and self._inherited_labels:
+                self.forget_start(estimate.track)
 
         self._seen_ids.add(estimate.track)
         stay.label = estimate.label
@@ -202,7 +206,8 @@ class Stays:
         self, context: TrackContext, *, expects_earlier_objects: bool
     ) -> dict[str, list[dict[str, Any]]]:
         """Returns the stays that end with this frame: ``exits`` with a length, and ``unmeasured``
-        without one. The inherited ones end once the counter no longer *expects_earlier_objects*."""
+        without one. The inherited ones end once their objects would have reappeared, and the
+        counter no longer *expects_earlier_objects*."""
         is_after_hold = self._is_fast and self._now_ns - self._previous_ns >= GRACE_NS
         is_periodic = is_after_hold and self._was_after_hold  # so the last frame had no motion
         self._was_after_hold = is_after_hold
@@ -230,7 +235,7 @@ class Stays:
                 unmeasured.append(record)
         self._ended.clear()
 
-        if not expects_earlier_objects:
+        if not expects_earlier_objects and self._now_ns >= self._settled_ns:
             unmeasured += lost_stays(self._inherited_labels)
             self._inherited_labels.clear()
         return {"exits": exits, "unmeasured": unmeasured}
