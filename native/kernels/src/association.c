@@ -23,7 +23,6 @@
 #define BETTER_MODEL_WAIT 1.5 /* times the retention: five frames of the slowest camera */
 
 /* See cost_against_lane. */
-#define VEHICLES (-101) /* the label that edgesdk/graph/operators/objects/classes.py gives them */
 #define WRONG_WAY_COST 7.0
 #define SHORTEST_GAP 0.35 /* seconds; after less, the nearest box is the right one */
 #define SMALLEST_JUMP 0.5 /* sizes */
@@ -151,7 +150,7 @@ static double cost(const void *context, int32_t row, int32_t column)
         return 0;
     }
     const double *box = m->frame->boxes + 4 * detection;
-    if (track->misses > 0 && edge_is_newcomer(track, m->frame, box)) {
+    if (edge_is_newcomer(track, m->frame, box)) {
         return 0;
     }
     if (m->pass.measure != BY_COST && m->pass.measure != ALSO_PARTS) {

@@ -7,9 +7,11 @@
 
 #define LEAVING_SPEED 0.1  /* sides per second; jitter gives a standing object less */
 #define BRIEF_MISS 0.7     /* seconds since the last match, in which an object may stop or turn */
-#define LEAVING_SHARE 0.6  /* of its side; a detector does not lose an object that shows more */
+#define GAP 0.5            /* of the retention, so more than the interval of a slow camera */
+#define LEAVING_SHARE 0.6  /* of its side; someone who shows more may have changed course */
 #define LEAST_PROGRESS 0.5 /* of the expected travel */
-#define OTHER_LANE 0.3     /* sides, along the border */
+#define OTHER_PATH 0.3     /* sides, along the border */
+#define OTHER_LANE 0.15    /* the same for vehicles, which do not sway */
 
 static int opposite(int edge)
 {
@@ -31,12 +33,26 @@ static bool is_long_missed(const edge_track *track)
     return track->misses > 1 && track->unseen_seconds > BRIEF_MISS;
 }
 
-/* Returns the pixels that a missed `track` has moved out through `edge`, or 0 if it was not leaving
- * there. Its place is no guide to that, because a slow object counts as resting. */
+/* Returns whether the object may have left in frames that were lost, or held by a motion gate. A
+ * gate overlooks a crawling car, but also someone who sways. */
+static bool may_have_left_in_gap(const edge_track *track, const edge_tracker_frame *frame)
+{
+    return frame->elapsed > GAP * frame->retention &&
+           (track->label == VEHICLES || !edge_place_is_resting(&track->place));
+}
+
+static bool is_leaving(const edge_track *track, int edge, double move)
+{
+    double least = LEAVING_SPEED * track->extent.size[edge % 2] * track->unseen_seconds;
+    return outwards(edge, move) > least;
+}
+
+/* Returns the pixels that an unseen `track` has moved out through `edge`, or 0 if it was not
+ * leaving there. Its place is no guide to that, because a slow object counts as resting. */
 static double unseen_travel(const edge_track *track, const edge_tracker_frame *frame, int edge)
 {
     const double *last = track->extent.detected;
-    if (track->misses == 0 || !is_at_border(frame, last, edge)) {
+    if (!is_at_border(frame, last, edge)) {
         return 0;
     }
 
@@ -47,12 +63,10 @@ static double unseen_travel(const edge_track *track, const edge_tracker_frame *f
         double shrinkage = last[opposite(edge)] - track->place.box[opposite(edge)];
         move = seconds > 0 ? shrinkage / seconds * track->unseen_seconds : 0;
     }
-    double least = LEAVING_SPEED * track->extent.size[edge % 2] * track->unseen_seconds;
-    return outwards(edge, move) > least ? outwards(edge, move) : 0;
+    return is_leaving(track, edge, move) ? outwards(edge, move) : 0;
 }
 
-/* Returns whether the last box showed little of the object, or less than its unseen `travel`. */
-static bool is_mostly_gone(const edge_track *track, int axis, double travel)
+static bool is_mostly_outside(const edge_track *track, int axis)
 {
     const double *last = track->extent.detected;
     double whole = track->extent.size[axis];
@@ -60,7 +74,41 @@ static bool is_mostly_gone(const edge_track *track, int axis, double travel)
         double growth = side_ratio(track->first_box, last, HORIZONTAL);
         whole = fmax(whole, growth * box_side(track->first_box, VERTICAL));
     }
-    return box_side(last, axis) < fmax(LEAVING_SHARE * whole, travel);
+    return box_side(last, axis) < LEAVING_SHARE * whole;
+}
+
+/* Returns by how many sides `box` is off the path of `track`, along the border at `edge`. The
+ * object may have stopped anywhere on that path. */
+static double offset_from_path(const edge_track *track, int edge, const double box[4])
+{
+    const double *last = track->extent.detected;
+    int along = 1 - edge % 2;
+    double shift = common_move(last, box, along);
+    return fabs(shift - clamp(shift, 0, unseen_move(track, along))) / box_side(last, along);
+}
+
+static bool is_newcomer_at(const edge_track *track, const edge_tracker_frame *frame, int edge,
+                           const double box[4])
+{
+    const double *last = track->extent.detected;
+    int axis = edge % 2, inner = opposite(edge);
+    double travel = unseen_travel(track, frame, edge);
+    double offset = offset_from_path(track, edge, box);
+    /* After a gap, a crawling car counts as stationary, and only its filter shows the motion. */
+    bool heads_out = travel > 0 || is_leaving(track, edge, unseen_move(track, axis));
+    if (track->label == VEHICLES && heads_out && offset > OTHER_LANE) {
+        return true;
+    }
+    if (travel == 0 || outwards(edge, box[inner] - last[inner]) > LEAST_PROGRESS * travel) {
+        return false;
+    }
+
+    bool had_time_to_leave = travel > box_side(last, axis);
+    if (offset > OTHER_PATH) {
+        return had_time_to_leave || is_mostly_outside(track, axis);
+    }
+    /* Until its path is free for the next one, the object has rather stopped or turned round. */
+    return had_time_to_leave && (is_long_missed(track) || may_have_left_in_gap(track, frame));
 }
 
 bool edge_has_departed(const edge_track *track, const edge_tracker_frame *frame)
@@ -75,16 +123,10 @@ bool edge_has_departed(const edge_track *track, const edge_tracker_frame *frame)
 
 bool edge_is_newcomer(const edge_track *track, const edge_tracker_frame *frame, const double box[4])
 {
-    const double *last = track->extent.detected;
-    for (int edge = LEFT; edge <= BOTTOM; edge++) {
-        int inner = opposite(edge), along = 1 - edge % 2;
-        double travel = unseen_travel(track, frame, edge);
-        if (travel == 0 || !is_mostly_gone(track, edge % 2, travel) ||
-            outwards(edge, box[inner] - last[inner]) > LEAST_PROGRESS * travel) {
-            continue;
-        }
-        double shift = common_move(last, box, along) - unseen_move(track, along);
-        if (is_long_missed(track) || fabs(shift) > OTHER_LANE * box_side(last, along)) {
+    bool was_unseen = track->misses > 0 || may_have_left_in_gap(track, frame);
+    for (int edge = LEFT; edge <= BOTTOM && was_unseen; edge++) {
+        if (is_at_border(frame, track->extent.detected, edge) &&
+            is_newcomer_at(track, frame, edge, box)) {
             return true;
         }
     }

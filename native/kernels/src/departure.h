@@ -9,7 +9,7 @@
 /* Returns whether the object of a missed `track` is now wholly outside the frame. */
 bool edge_has_departed(const edge_track *track, const edge_tracker_frame *frame);
 
-/* Returns whether `track` was missed on its way out, and `box` has not gone on with it. */
+/* Returns whether `track` was last seen on its way out, and `box` shows another object. */
 bool edge_is_newcomer(const edge_track *track, const edge_tracker_frame *frame,
                       const double box[4]);
 

@@ -10,6 +10,8 @@
 #define BORDER 0.01        /* of the frame */
 #define VEHICLE_ASPECT 0.8 /* people are narrower */
 
+#define VEHICLES (-101) /* the label that edgesdk/graph/operators/objects/classes.py gives them */
+
 struct move {
     double x, y;
 };
