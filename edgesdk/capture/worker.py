@@ -362,6 +362,7 @@ def _play_rounds(
         reader.close()
         if not source.loop or first_media_ns is None:
             return reader, timeline.jumps
+        publisher.cuts += 1
         earlier_rounds_ns += last_media_ns - first_media_ns + _frame_interval_ns(frame)
 
 

@@ -411,6 +411,7 @@ class ZoneCount:
                     context,
                     is_confirmed=visit.inside or has_passed,
                     began_inside=inside_flags[0],
+                    was_in_view=not (sighting.is_new or sighting.missed or has_passed),
                     is_counted=visit.counted,
                 )
 

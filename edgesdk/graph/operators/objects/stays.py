@@ -73,6 +73,7 @@ class Stays:
         self._now_ns = 0
         self._previous_ns = 0
         self._interval_ns = 0  # between two frames, unless a gate holds them
+        self._resumed_ns = 0  # the first frame after a start, a gap or a pan
         self._settled_ns = _FILE_REAPPEARANCE_NS  # an object that appears later has come in
         self._was_after_hold = False
         self._is_starting = False  # until the detector has searched the whole view once
@@ -105,6 +106,8 @@ class Stays:
             self._interval_ns = _MAX_FRAME_INTERVAL_NS
         if elapsed_ns > _MAX_FRAME_INTERVAL_NS:
             self._end_absent_stays()
+        if context.follows_cut:
+            self._end_stays_before_cut()
 
         has_reconnected = previous is not None and previous.incarnation != info.incarnation
         if has_reconnected:
@@ -125,6 +128,7 @@ class Stays:
             self._is_starting = False
 
         if is_gap or has_reconnected or context.view_moves or self._is_starting:
+            self._resumed_ns = self._now_ns
             self._settled_ns = self._now_ns + _REAPPEARANCE_NS
             for track, stay in self._stays.items():
                 is_carried = context.motion_of(track) is not TrackMotion.OWN
@@ -138,6 +142,12 @@ class Stays:
             if stay.absent_ns is None or not self._is_over(stay):
                 continue
             if self._previous_ns - stay.absent_ns > _MAX_FRAME_INTERVAL_NS:
+                self._ended.append((track, self._stays.pop(track)))
+
+    def _end_stays_before_cut(self) -> None:
+        """Ends the stays of objects that have left, since their grace would end in the cut."""
+        for track, stay in list(self._stays.items()):
+            if stay.misses >= _MIN_MISSES:
                 self._ended.append((track, self._stays.pop(track)))
 
     @property
@@ -155,10 +165,12 @@ class Stays:
         *,
         is_confirmed: bool,
         began_inside: bool,
+        was_in_view: bool,
         is_counted: bool,
     ) -> None:
         """Notes an object inside. A new track *began_inside* if it was there before the tracker
-        confirmed it. It *is_counted* if its entry was, perhaps by the node that sent the state."""
+        confirmed it. *was_in_view* is of the previous frame. It *is_counted* if its entry was,
+        perhaps by the node that sent the state."""
         is_own_motion = context.motion_of(estimate.track) is TrackMotion.OWN
         stay = self._stays.get(estimate.track)
         if stay is None:
@@ -169,7 +181,8 @@ class Stays:
                 first_ns -= max(self._info.capture_mono_ns - arrival.first_ns, 0)
             stay = self._stays[estimate.track] = _Stay(estimate.label, first_ns, self._now_ns)
             outruns_view = is_own_motion and estimate.track in context.motions
-            stay.has_start = first_ns > self._settled_ns or outruns_view
+            was_seen_outside = was_in_view and self._resumed_ns <= self._previous_ns < self._now_ns
+            stay.has_start = first_ns > self._settled_ns or outruns_view or was_seen_outside
             stay.is_carried = not is_own_motion
             if is_counted and is_confirmed and self._inherited_labels:
                 self.forget_start(estimate.track)
