@@ -150,6 +150,7 @@ class FFmpegReader:
         # After catching up: frames still to be yielded, and the timestamp before which all were.
         self._caught_up_frames: list[VideoFrame] = []
         self._resume_pts: int | None = None
+        self._last_released = 0  # see _pts_of
 
         # Skipping. This backlog exists while it lasts, and puts the packets into display order.
         self._skip_backlog: Backlog | None = None
@@ -223,6 +224,8 @@ class FFmpegReader:
         self._is_timed_by_index = source.kind is Kind.FILE and (is_raw or source.fps > 0.0)
         self._is_timed_by_index |= self.raw_rate is not None
         self._is_real_time = self._demuxer.is_real_time
+        is_avi = self._demuxer.container.format.name == "avi"
+        self._lacks_presentation_times = is_avi and bool(context.has_b_frames)
 
     def _create_decoder(self, *, keys_only: bool) -> VideoDecoder:
         is_recorded = self._recorder is not None
@@ -539,7 +542,18 @@ class FFmpegReader:
             self._frame_count += 1
             decoded_frame = self._wrap_frame(frame, jpeg_qp)
             if decoded_frame is not None:
-                yield self._with_timestamps(decoded_frame, frame.pts, arrival_ns)
+                yield self._with_timestamps(decoded_frame, self._pts_of(frame), arrival_ns)
+
+    def _pts_of(self, frame: VideoFrame) -> int | None:
+        """AVI has only decoding times, which B-frames put out of order. The time of the packet
+        that has released a frame follows the order of display, up to the file's last packet."""
+        if not self._lacks_presentation_times:
+            return frame.pts
+        if frame.dts is None:
+            self._last_released += frame.duration or 1
+        else:
+            self._last_released = frame.dts
+        return self._last_released
 
     def _start_gop(self, arrival_ns: int) -> Iterator[DecodedFrame]:
         """Starts deferring at a keyframe, if that is wanted and the last GOP showed it to be safe:

@@ -158,6 +158,7 @@ class Recorder:
         self._last_decoding_ns = 0
         self._newest_presentation_ns = 0
         self._camera_to_file_us = 0  # the offset between the two clocks
+        self._usual_step_us = 1
         self._substitute_dts_us: int | None = None  # on the camera's clock; see _decoding_time_us
 
     @property
@@ -363,8 +364,13 @@ class Recorder:
         if not 0 < step_us <= _STEP_MAX_US or self._last_decoding_us < 0:
             # The camera's clock has stopped or jumped, or the file begins: use the arrival time.
             arrival_us = (arrival_ns - file.start_ns) // 1000
-            step_us = max(1, arrival_us - self._last_decoding_us)
+            # A file that is read fast is ahead of that time, and a replay needs its frames apart.
+            is_read_fast = self._wait is not None and self._last_decoding_us >= 0
+            min_step_us = self._usual_step_us if is_read_fast else 1
+            step_us = max(min_step_us, arrival_us - self._last_decoding_us)
             self._camera_to_file_us = self._last_decoding_us + step_us - (dts_us or 0)
+        else:
+            self._usual_step_us = step_us
         self._last_decoding_us += step_us
 
         reorder_delay_us = 0

@@ -87,11 +87,18 @@ def test_an_assumed_rate_gives_no_values_and_names_the_setting(tmp_path, caplog,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("frame", "stays"), [(15, []), (70, [1.6])])
+@pytest.mark.parametrize(("frame", "stays"), [(3, [1.6]), (15, []), (31, [1.6])])
 def test_a_stay_across_a_pause_in_a_file_has_no_length(tmp_path, frame, stays):
     found = figures(write_video(tmp_path / "export.mkv", FPS, jump=(frame, 600 * FPS)))
     assert found["stays"] == pytest.approx(stays, abs=0.15)
     assert found["unmeasured"] == 1 - len(stays)
+
+
+@pytest.mark.slow
+def test_b_frames_in_avi_have_their_true_times(tmp_path):
+    found = figures(write_video(tmp_path / "export.avi", FPS))
+    assert found["speeds"] == pytest.approx([TRUE_SPEED], rel=0.03)
+    assert found["stays"] == pytest.approx([1.6], abs=0.15)
 
 
 @pytest.mark.slow
