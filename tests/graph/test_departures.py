@@ -130,3 +130,8 @@ def test_someone_who_is_missed_while_walking_along_the_border_keeps_their_track(
 def test_someone_who_sways_at_the_border_keeps_their_track_while_unseen(edge, pause):
     outwards = move("person", edge, 1, 0.8, 0.2)
     assert ids_in((outwards + pause + outwards[::-1]) * 3) == [{1}]
+
+
+def test_a_car_that_is_missed_while_turning_out_of_the_frame_keeps_its_track(edge):
+    curve = [at("car", edge, 0.7 - 0.06 * step, 0.07 * step) for step in range(3, 7)]
+    assert ids_in(move("car", edge, 2, 0.7, 0.3) + missed(2) + curve) == [{1}]

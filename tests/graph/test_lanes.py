@@ -51,3 +51,8 @@ def test_a_car_that_goes_against_the_last_one_in_its_lane_is_counted(speed, fps)
     drive(script, 0, 13, speed / fps)
     drive(script, int(np.ceil(27 / speed * fps)), 28, -speed / fps)
     assert directions(script, fps) == ["out", "in"]
+
+
+def test_a_car_that_has_stopped_may_go_back_along_its_own_path():
+    script = [[car_at(metres)] for metres in [30, 27, 24, 21, 18, 18, 18, 18, 18, 22, 26]]
+    assert directions(script, fps=1) == ["in", "out"]

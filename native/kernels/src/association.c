@@ -130,7 +130,8 @@ static double cost_against_lane(const edge_tracker *tracker, const edge_track *t
     for (uint32_t i = 0; i < tracker->count; i++) {
         const edge_track *other = &tracker->tracks[i];
         struct move path = centre_move(other->first_box, other->whole_box);
-        bool shows_lane = other->id != 0 && other->label == track->label &&
+        bool may_reverse = other == track && edge_place_is_resting(&track->place);
+        bool shows_lane = other->id != 0 && other->label == track->label && !may_reverse &&
                           is_longer(path, 1, other->whole_box) &&
                           fabs(path.y) > LANE_SLOPE * fabs(path.x);
         if (shows_lane && (is_in_lane(other, path, last) || is_in_lane(other, path, box))) {

@@ -12,6 +12,7 @@
 #define LEAST_PROGRESS 0.5 /* of the expected travel */
 #define OTHER_PATH 0.3     /* sides, along the border */
 #define OTHER_LANE 0.15    /* the same for vehicles, which do not sway */
+#define TURNING_PROGRESS 0.15 /* of its last box; a vehicle in a curve also moves further out */
 
 static int opposite(int edge)
 {
@@ -96,10 +97,12 @@ static bool is_newcomer_at(const edge_track *track, const edge_tracker_frame *fr
     double offset = offset_from_path(track, edge, box);
     /* After a gap, a crawling car counts as stationary, and only its filter shows the motion. */
     bool heads_out = travel > 0 || is_leaving(track, edge, unseen_move(track, axis));
-    if (track->label == VEHICLES && heads_out && offset > OTHER_LANE) {
+    double progress = outwards(edge, box[inner] - last[inner]);
+    bool may_be_turning = progress > TURNING_PROGRESS * box_side(last, axis);
+    if (track->label == VEHICLES && heads_out && offset > OTHER_LANE && !may_be_turning) {
         return true;
     }
-    if (travel == 0 || outwards(edge, box[inner] - last[inner]) > LEAST_PROGRESS * travel) {
+    if (travel == 0 || progress > LEAST_PROGRESS * travel) {
         return false;
     }
 
