@@ -82,6 +82,11 @@ class Scene:
         elif interruption == "migration":
             self._migrate()
 
+    def cut(self):
+        """Notes that a jump of the timestamps was removed before the next frame."""
+        next_ns = BOOT_S * SECOND + (self._steps + 1) * SECOND // FPS
+        self._nodes[-1].pipeline.tracking.note_cuts(1, FrameInfo(0, 0, next_ns, next_ns, *SIZE))
+
     def _migrate(self):
         graph = self._nodes[-1].pipeline.graph
         dispatcher = SimpleNamespace(post=lambda calls: [call() for call in calls])
@@ -248,3 +253,11 @@ def test_a_gated_replay_takes_only_stored_gaps_for_gaps(tmp_path, is_stored):
     expected = (1, 1, []) if is_stored else (1, 0, [pytest.approx(10 + WALK_S, abs=0.5)])
     assert scene.take() == expected
     scene.close()
+
+
+def test_someone_who_is_missed_just_before_a_cut_has_one_stay(make_scene):
+    scene = make_scene(has_traffic=True)
+    scene.play(ARRIVAL + there(3) + away(0.8))
+    scene.cut()
+    scene.play(there(3) + DEPARTURE + away(15))
+    assert scene.take() == (1, 1, [])

@@ -32,6 +32,7 @@ class _Stay:
     Attributes:
         absent_ns: Since when it has been outside or unseen; None while it is inside.
         misses: The number of frames since then.
+        is_seen_outside: Whether one of those has shown it elsewhere.
         is_confirmed: Whether the counter has confirmed that it entered.
         has_start: False if it may have been inside before it was first seen, or another object may
             have taken its place.
@@ -45,6 +46,7 @@ class _Stay:
     last_ns: int
     absent_ns: int | None = None
     misses: int = 0
+    is_seen_outside: bool = False
     is_confirmed: bool = False
     has_start: bool = True
     has_end: bool = True
@@ -147,7 +149,9 @@ class Stays:
     def _end_stays_before_cut(self) -> None:
         """Ends the stays of objects that have left, since their grace would end in the cut."""
         for track, stay in list(self._stays.items()):
-            if stay.misses >= _MIN_MISSES:
+            absence_ns = 0 if stay.absent_ns is None else self._previous_ns - stay.absent_ns
+            has_left = stay.is_seen_outside or absence_ns >= _MAX_FRAME_INTERVAL_NS
+            if has_left and stay.misses >= _MIN_MISSES:
                 self._ended.append((track, self._stays.pop(track)))
 
     @property
@@ -193,6 +197,7 @@ class Stays:
             stay.last_ns = self._now_ns
         stay.absent_ns = None
         stay.misses = 0
+        stay.is_seen_outside = False
         stay.is_confirmed |= is_confirmed
         stay.has_end |= is_own_motion
 
@@ -235,6 +240,7 @@ class Stays:
             elif stay.misses == 1 and is_periodic:
                 stay.has_end = False
             stay.misses += 1
+            stay.is_seen_outside |= context.has_detected(track)
             if not stay.is_confirmed or self._is_over(stay):
                 self._ended.append((track, self._stays.pop(track)))
 
