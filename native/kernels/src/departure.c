@@ -98,7 +98,8 @@ static bool is_newcomer_at(const edge_track *track, const edge_tracker_frame *fr
     /* After a gap, a crawling car counts as stationary, and only its filter shows the motion. */
     bool heads_out = travel > 0 || is_leaving(track, edge, unseen_move(track, axis));
     double progress = outwards(edge, box[inner] - last[inner]);
-    bool may_be_turning = progress > TURNING_PROGRESS * box_side(last, axis);
+    bool may_be_turning = progress > TURNING_PROGRESS * box_side(last, axis) &&
+                          offset < OTHER_PATH && !may_have_left_in_gap(track, frame);
     if (track->label == VEHICLES && heads_out && offset > OTHER_LANE && !may_be_turning) {
         return true;
     }
