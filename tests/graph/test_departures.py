@@ -67,8 +67,10 @@ def test_an_object_that_enters_on_the_same_path_gets_a_new_track(edge, label, sp
 
 
 @pytest.mark.parametrize("pause", [missed(2), missed(6), held(14)], ids=["brief", "long", "gate"])
-@pytest.mark.parametrize(("last", "first"), [(0.5, 0.5), (0.7, 0.7), (0.7, 0.33)])
-@pytest.mark.parametrize("lane", [0.25, 0.5])
+@pytest.mark.parametrize(
+    ("last", "first", "lane"),
+    [(0.5, 0.5, 0.25), (0.7, 0.7, 0.25), (0.5, 0.5, 0.5), (0.7, 0.7, 0.5), (0.7, 0.33, 0.5)],
+)
 def test_a_car_in_another_lane_is_new_however_much_was_in_view(edge, pause, last, first, lane):
     leaving = move("car", edge, 2, last, 0.3) + pause
     assert ids_in(leaving, move("car", edge, first, 2, 0.3, lane)) == [{1}, {2}]

@@ -13,6 +13,7 @@
 #define OTHER_PATH 0.3     /* sides, along the border */
 #define OTHER_LANE 0.15    /* the same for vehicles, which do not sway */
 #define TURNING_PROGRESS 0.15 /* of its last box; a vehicle in a curve also moves further out */
+#define TURNING_OFFSET 0.4    /* sides, by which such a curve leaves the path at most */
 
 static int opposite(int edge)
 {
@@ -99,7 +100,7 @@ static bool is_newcomer_at(const edge_track *track, const edge_tracker_frame *fr
     bool heads_out = travel > 0 || is_leaving(track, edge, unseen_move(track, axis));
     double progress = outwards(edge, box[inner] - last[inner]);
     bool may_be_turning = progress > TURNING_PROGRESS * box_side(last, axis) &&
-                          offset < OTHER_PATH && !may_have_left_in_gap(track, frame);
+                          offset < TURNING_OFFSET && !may_have_left_in_gap(track, frame);
     if (track->label == VEHICLES && heads_out && offset > OTHER_LANE && !may_be_turning) {
         return true;
     }
