@@ -347,7 +347,8 @@ class FFmpegReader:
 
     def _can_sample_gops(self) -> bool:
         source = self._source
-        is_plain = self._codec in sampled_gops.CODECS and not self._is_timed_by_index
+        has_own_times = not self._is_timed_by_index and not self._lacks_presentation_times
+        is_plain = self._codec in sampled_gops.CODECS and has_own_times
         is_in_software = source.decode != "auto" or not interfaces_here()
         is_wanted = self._foresee is not None and self._recorder is None
         return is_wanted and is_plain and is_in_software and os.path.isfile(source.location)

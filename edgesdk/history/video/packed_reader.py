@@ -12,13 +12,16 @@ from collections.abc import Sequence
 from functools import lru_cache
 from itertools import chain
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from edgesdk.errors import HistoryError
-from edgesdk.history.events.packed_results import PackedResults
 from edgesdk.history.events.result_columns import ResultLine
 from edgesdk.support.child import Child, ChildFailure, later_requests, send_reply
+
+if TYPE_CHECKING:
+    from edgesdk.history.events.packed_results import PackedResults
 
 _IDLE_S = 2.0
 _TIMEOUT_S = 60.0
@@ -73,4 +76,6 @@ def _serve(first_request: bytes) -> None:
 @lru_cache(16)
 def _opened(file: Path, modified_ns: int) -> PackedResults:
     """*modified_ns* tells apart a file that was rewritten."""
+    from edgesdk.history.events.packed_results import PackedResults  # only the subprocess needs it
+
     return PackedResults(file)

@@ -187,7 +187,9 @@ def test_days_are_right_after_the_time_zone_has_changed(road, monkeypatch):
         east = counters(road, step="day", **{"from": "2024-06-11"})["east"]
         return [one.speeds["car"].count if one.speeds else None for one in east.periods]
 
-    monkeypatch.setattr("edgesdk.history.camera_access.CameraAccess.owns", lambda *_: True)
+    monkeypatch.setattr(
+        "edgesdk.history.camera_access.CameraAccess.may_save_cache", lambda *_: True
+    )
     assert measured() == [None, 4]
     assert list(road.rglob("counts.cache"))
     use_zone("<-01>1")  # where the road's hour of UTC ends at midnight
