@@ -45,6 +45,7 @@ if TYPE_CHECKING:
         ground_plane,
         operator,
     )
+    from edgesdk.graph.events import Event
     from edgesdk.node import RunningNode, check_node, start_node
     from edgesdk.node.loop.analyser import Analyser
     from edgesdk.node.loop.result import RunResult
@@ -73,6 +74,7 @@ __all__ = [
     "EdgeError",
     "Embedding",
     "EmbeddingStream",
+    "Event",
     "ExecutionPlan",
     "FrameInfo",
     "FrameView",
@@ -103,6 +105,7 @@ __all__ = [
 ]
 
 _HOMES = {
+    "edgesdk.graph.events": ("Event",),
     "edgesdk.node": ("RunningNode", "check_node", "start_node"),
     "edgesdk.node.loop.analyser": ("Analyser",),
     "edgesdk.node.loop.result": ("RunResult",),

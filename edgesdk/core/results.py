@@ -39,6 +39,7 @@ _INT64_MAX = 2**63 - 1
 _TRAILING_FIELDS = {
     "line_count": {"origin": 0, "speed": 0},
     "zone_count": {"exits": 0, "unmeasured": 1, "stays": 1},
+    "reported_events": {"boxes": 1},
 }
 
 

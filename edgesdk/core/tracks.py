@@ -86,6 +86,10 @@ class TrackTable:
                 extents[track.id] = ffi.unpack(track.whole_box, 4), track.extent.uncovered
         return extents
 
+    def live_ids(self) -> list[int]:
+        """Returns the ids of all tracks, also of the hidden ones, in ascending order."""
+        return sorted(track.id for track in self._tracks[0 : self._tracker.count] if track.id)
+
     def unobserved_ids(self) -> frozenset[int]:
         """Returns the tracks that only a better model than the last step's detects."""
         tracks = self._tracks[0 : self._tracker.count]

@@ -298,7 +298,7 @@ class Application(Generic[Returned]):
                 ".detect(MODEL)"
             )
         else:
-            return DeclaredOutput(stream._node, stream._selectors)
+            return DeclaredOutput(stream._output_node(), stream._selectors)
         raise graph_error(f"{self.name}: output {name!r}", problem, self.place)
 
 

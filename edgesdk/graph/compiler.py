@@ -19,7 +19,7 @@ from edgesdk.errors import EdgeError, ModelError, ModelNotFound, UnknownModel, U
 from edgesdk.graph.application import Application
 from edgesdk.graph.application_params import keys_named_in
 from edgesdk.graph.node import GraphNode
-from edgesdk.graph.operators import version_of
+from edgesdk.graph.operators import EVENT_COUNT, version_of
 from edgesdk.graph.place import graph_error
 from edgesdk.graph.plan import Card, ExecutionPlan, OperatorProxy, PlannedOperator, PlannedSink
 from edgesdk.support.model_references import states_requirements
@@ -269,7 +269,11 @@ def _with_threshold(node: GraphNode, embedder: Card) -> GraphNode:
 
 
 def _output_name(node: GraphNode, outputs: Mapping[str, Any]) -> str | None:
-    return next((name for name, output in outputs.items() if output.node is node), None)
+    def written(node: GraphNode) -> GraphNode:  # each output and sink of events adds a counter
+        return node.inputs[0] if node.kind == EVENT_COUNT else node
+
+    names = (name for name, output in outputs.items() if written(output.node) is written(node))
+    return next(names, None)
 
 
 @dataclass

@@ -27,6 +27,7 @@ import numpy as np
 from edgesdk.errors import Cancelled, EdgeError, GraphError
 from edgesdk.graph import parameters as check
 from edgesdk.graph.arguments import BoundCall, bind_call, copy_arguments
+from edgesdk.graph.events import Event, events_in
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.place import Place, deployed_version, format_user_error, graph_error
 from edgesdk.graph.source_digest import NotHashable as NotHashable
@@ -219,8 +220,16 @@ class Operator(Generic[V, W]):
 
     def gives(self, first: str) -> str:
         """Returns the kind of the output stream, given the kind of the *first* input stream."""
+        if self.reports_events:
+            return "events"
         output_kind = _STREAM_KIND_OF_TYPE.get(self._hints.get("return"), "value")
         return "tracks" if output_kind == "detections" and first == "tracks" else output_kind
+
+    @cached_property
+    def reports_events(self) -> bool:
+        """Returns whether it is annotated to return a list of events."""
+        hint = self._hints.get("return")
+        return typing.get_origin(hint) in (list, tuple, Sequence) and Event in typing.get_args(hint)
 
     @property
     def announced(self) -> type[Any] | None:
@@ -311,7 +320,10 @@ class CustomStep:
                 f"{self._operator.place}: {self._operator.name}: returned a "
                 f"{type(output).__name__}, but is annotated to return {return_type.__name__}"
             )
-        return output
+        try:
+            return _checked_events(output, is_annotated=self._operator.reports_events)
+        except ValueError as error:
+            raise GraphError(f"{self._operator.place}: {self._operator.name}: {error}") from None
 
     def _step_input(self, index: int, value: Any) -> Any:
         """Returns *value* as the operator takes it: a frame as BGR pixels, unless the parameter at
@@ -371,6 +383,16 @@ class CustomStep:
             # The first line of OpenCV's message says only "Bad argument".
             reason = f"{_COPY_FIRST} ({reason})"
         return GraphError(f"{place}: {operator.name}: {reason}")
+
+
+def _checked_events(output: Any, *, is_annotated: bool) -> Any:
+    """Returns an operator's *output*. Raises ValueError if it has events that nobody would get."""
+    if is_annotated:
+        return events_in(output)
+    first = output[0] if isinstance(output, list | tuple) and output else output
+    if isinstance(first, Event):
+        raise ValueError("returned an event; return a list, and annotate it: -> list[edge.Event]")
+    return output
 
 
 def _has_close(state: object) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -15,6 +15,8 @@ Role = Literal["source", "selector", "value", "inference", "stateful"]
 """How an operator is run. A *source* is a camera. A *selector*, such as a sample or a gate, decides
 whether a frame passes. An *inference* runs a model. A *value* depends on the current frame only,
 and a *stateful* operator also on earlier ones."""
+
+MockClassifier = Callable[["GraphNode", "tuple[GraphNode, ...]"], "GraphNode"]
 
 CAMERA_DETECTIONS = "camera_detections"
 """The kind of the inference that a camera has done itself. It has no model."""
@@ -49,6 +51,8 @@ class Build:
             detections. A second build sets it if the first has asked for them.
         mock_detectors: For tests, the nodes that replace the inference of ``detect()``, by model
             reference. The key None matches any model.
+        mock_classifiers: Likewise for ``classify()`` on crops. Each takes the node of the boxes and
+            its selectors.
     """
 
     application: str
@@ -63,6 +67,7 @@ class Build:
     asks_for_camera_detections: bool = False
     has_camera_detections: bool = False
     mock_detectors: dict[str | None, GraphNode] = field(default_factory=dict)
+    mock_classifiers: dict[str | None, MockClassifier] = field(default_factory=dict)
 
     def __str__(self) -> str:
         return f"application {self.application!r} on camera {self.camera!r}"

@@ -50,6 +50,10 @@ ModelList = Annotated[
     Sequence[str],
     Meta(min_length=1, description='models from the best to the cheapest: ["a", "b"]'),
 ]
+Classifier = Annotated[
+    str | Mapping[Literal["model", "classes"], str | Sequence[str]],
+    Meta(description='a model, or a table such as { model = "helmet", classes = ["person"] }'),
+]
 Score = Annotated[float, Meta(gt=0, le=1, description="a score above 0 and up to 1")]
 Rate = Annotated[float, Meta(gt=0, le=1000, description="frames per second, up to 1000")]
 
@@ -70,6 +74,7 @@ def watch(
     moving_camera: bool = False,
     identify: bool | str = False,
     ground: Ground | None = None,
+    attributes: Mapping[AreaName, Classifier] = MappingProxyType({}),
 ) -> dict[str, Any]:
     """Watch: tracks people or other objects, and counts them in zones and across lines."""
     for name in zones.keys() & lines.keys():
@@ -98,6 +103,13 @@ def watch(
     tracks = detections.track(low=low, high=score, start=start, moving_camera=moving_camera)
 
     outputs: dict[str, Any] = {"tracks": tracks, "objects": tracks.count()}
+    for name, classifier in attributes.items():
+        settings = {"model": classifier} if isinstance(classifier, str) else classifier
+        if not isinstance(settings.get("model"), str):
+            raise ValueError(f'attributes.{name} needs one model, such as model = "{name}"')
+        reference, wanted = str(settings["model"]), settings.get("classes")
+        tracks = tracks.classify(reference, name=name, settle=True, classes=wanted)
+        outputs["tracks"] = tracks
     if identify and "person" in map(str.casefold, names):
         # Counters keep the plain tracks, so that neither they nor a recount need the embedder.
         # Each camera usually has an application of its own, hence the group.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -305,6 +306,9 @@ def _frames(
     outputs = {
         name: value for name, value in stream.last_outputs.items() if _is_running_count(value)
     }
+    for name, event in stream.events.last.items():
+        if isinstance(outputs.get(name), dict) and "events" in outputs[name]:
+            outputs[name] = {**outputs[name], "last": event}
     rung, accuracy = stream.last_rung
     return CameraFrames(
         frames=FrameCounts(**counts),
@@ -315,6 +319,7 @@ def _frames(
         accuracy=accuracy,
         counts_unreliable=stream.count_rates.problem,
         counts_unreliable_seconds=round(stream.count_rates.unreliable_ns / 1e9, 1),
+        event_flood=stream.events.problem(time.monotonic_ns()),
         slow=slow,
         models=models,
     )

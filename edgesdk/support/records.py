@@ -244,10 +244,14 @@ class CameraFrames(msgspec.Struct, frozen=True, kw_only=True):
     counts_unreliable_seconds: Annotated[float, msgspec.Meta(ge=0)] = 0.0
     slow: SlowAnalysis | None = None
     models: list[ModelShare] = []
+    event_flood: str = ""
+    """Why an output discards events at present."""
 
     @property
     def count_warning(self) -> str:
         """Returns a warning to show beside the counts, or an empty text."""
+        if self.event_flood:
+            return self.event_flood
         if self.counts_unreliable:
             return f"counts are unreliable: {self.counts_unreliable}"
         seconds = self.counts_unreliable_seconds

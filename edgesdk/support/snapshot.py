@@ -419,6 +419,9 @@ class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
             for camera, frames in summary.cameras.items():
                 if frames.slow is not None:
                     yield NodeProblem("slow", camera, frames.slow.describe(app, camera))
+                if frames.event_flood:
+                    text = f"application {app} on camera {camera}: {frames.event_flood}"
+                    yield NodeProblem("event_flood", camera, text)
 
     def frames_of(self, camera: str) -> dict[str, CameraFrames]:
         """Returns the counts and outputs of each application that has run on *camera*."""

@@ -1,11 +1,11 @@
-"""Test utilities for code built on edgesdk: a scripted detector, small models, an emulated LAN and
-a conformance suite."""
+"""Test utilities for code built on edgesdk: scripted and small models, an emulated LAN and a
+conformance suite."""
 
 import contextlib
 
-from edgesdk.testing.scripted import ScriptedDetector
+from edgesdk.testing.scripted import ScriptedClassifier, ScriptedDetector
 
-__all__ = ["ScriptedDetector"]
+__all__ = ["ScriptedClassifier", "ScriptedDetector"]
 
 with contextlib.suppress(ImportError):
     import pytest

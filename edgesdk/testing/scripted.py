@@ -1,4 +1,4 @@
-"""A mock detector, for testing an application without a model."""
+"""A mock detector and a mock classifier, for testing an application without a model."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ from numpy.typing import NDArray
 from edgesdk.errors import UsageError
 from edgesdk.graph import Application, Camera, FrameInfo, FrameView, Stream, operator
 from edgesdk.graph import parameters as check
+from edgesdk.graph.node import GraphNode
+from edgesdk.graph.regions.merging import iou
 from edgesdk.support.durations import format_count
-from edgesdk.values import Detections
+from edgesdk.values import Classification, Detections
 
 Returned = TypeVar("Returned")
 _Object = tuple[str, tuple[float, ...], float]  # label, box and score
@@ -38,7 +40,7 @@ class ScriptedDetector:
     """
 
     def __init__(self, script: Iterable[Iterable[Sequence[Any]]]) -> None:
-        self._script = tuple(_read_frame(index, objects) for index, objects in enumerate(script))
+        self._script = _read_script(self, script)
 
     def replace_in(
         self, app: Application[Returned], model: check.Model | None = None
@@ -83,15 +85,77 @@ class ScriptedDetector:
         return frames
 
 
+class ScriptedClassifier:
+    """Returns given answers instead of running a model on crops.
+
+    *script* is like that of :class:`ScriptedDetector`, with the classifier's labels. A crop gets
+    the label and the score of the box that overlaps it most, and no answer if none does.
+
+    Examples:
+        >>> from edgesdk.testing import ScriptedClassifier, ScriptedDetector
+        >>> @edge.app
+        ... def colours(camera):
+        ...     return camera.detect("cars").track().classify("paint", name="colour", settle=True)
+        >>> detector = ScriptedDetector([[("car", (50, 50, 150, 100))]] * 10)
+        >>> classifier = ScriptedClassifier([[("red", (50, 50, 150, 100))]] * 10)
+        >>> app = classifier.replace_in(detector.replace_in(colours))
+        >>> list(edge.run(app, detector.frames(), fps=5))[-1]["output"].attributes["attributes"]
+        ({'colour': 'red'},)
+    """
+
+    def __init__(self, script: Iterable[Iterable[Sequence[Any]]]) -> None:
+        self._script = _read_script(self, script)
+
+    def replace_in(
+        self, app: Application[Returned], model: check.Model | None = None
+    ) -> Application[Returned]:
+        """Returns a copy of *app* in which this script replaces the *model* of ``classify`` on
+        detections or tracks, or else every such model. A frame beyond the script's end fails."""
+        reference = None if model is None else check.model("replace_in", "model", model)
+
+        @functools.wraps(app.function)  # keeps its parameters
+        def build_graph(camera: Camera, **params: Any) -> Returned:
+            mocks = []
+
+            def mock(boxes: GraphNode, selectors: tuple[GraphNode, ...]) -> GraphNode:
+                crops: Stream[Any] = Stream(boxes, selectors)
+                mocks.append(crops.apply(scripted_answers, script=self._script))
+                return mocks[-1]._node
+
+            camera._node.build.mock_classifiers[reference] = mock
+            outputs = app.function(camera, **params)
+            if not mocks:
+                named = "" if reference is None else f" with {reference!r}"
+                raise UsageError(f"application {app.name!r} does not classify crops{named}")
+            return outputs
+
+        scripted = copy.copy(app)
+        scripted.function = build_graph
+        return scripted
+
+
+@operator(version=1)
+def scripted_answers(
+    crops: Detections, info: FrameInfo, script: Sequence[Sequence[_Object]]
+) -> list[Classification]:
+    objects = _objects_at(script, info)
+    labels = sorted({label for frame in script for label, _, _ in frame}) if len(crops) else []
+    boxes = np.array([box for _, box, _ in objects], np.float32).reshape(-1, 4)
+    answers = []
+    for overlaps in iou(crops.boxes[:, None], boxes[None]):
+        if overlaps.max(initial=0) > 0:
+            label, _, score = objects[overlaps.argmax()]
+            answers.append(Classification((labels.index(label),), (label,), (score,)))
+        else:
+            answers.append(Classification((), (), ()))
+    return answers
+
+
 @operator(version=1)
 def scripted_detections(
     frame: FrameView, info: FrameInfo, script: Sequence[Sequence[_Object]], labels: Sequence[str]
 ) -> Detections:
-    if info.sequence > len(script):
-        raise ValueError(
-            f"the script ends after {format_count(len(script), 'frame')}; add [] for an empty frame"
-        )
-    objects = script[info.sequence - 1]
+    objects = _objects_at(script, info)
     return Detections(
         boxes=np.array([box for _, box, _ in objects], np.float32).reshape(-1, 4),
         scores=np.array([score for _, _, score in objects], np.float32),
@@ -100,12 +164,27 @@ def scripted_detections(
     )
 
 
-def _read_frame(index: int, objects: Iterable[Sequence[Any]]) -> tuple[_Object, ...]:
+def _objects_at(script: Sequence[Sequence[_Object]], info: FrameInfo) -> Sequence[_Object]:
+    if info.sequence > len(script):
+        raise ValueError(
+            f"the script ends after {format_count(len(script), 'frame')}; add [] for an empty frame"
+        )
+    return script[info.sequence - 1]
+
+
+def _read_script(
+    mock: object, script: Iterable[Iterable[Sequence[Any]]]
+) -> tuple[tuple[_Object, ...], ...]:
+    name = type(mock).__name__
+    return tuple(_read_frame(name, index, objects) for index, objects in enumerate(script))
+
+
+def _read_frame(mock: str, index: int, objects: Iterable[Sequence[Any]]) -> tuple[_Object, ...]:
     try:
         return tuple(_read_object(*fields) for fields in objects)
     except (TypeError, ValueError):
         raise UsageError(
-            f"ScriptedDetector: frame {index} is {objects!r:.80}; expected a list of objects, such "
+            f"{mock}: frame {index} is {objects!r:.80}; expected a list of objects, such "
             'as [("person", (x1, y1, x2, y2), 0.9)]'
         ) from None
 

@@ -18,6 +18,11 @@ def nobody(frame) -> edge.Detections:
     return edge.Detections.empty()
 
 
+@edge.operator(version=1)
+def nothing(tracks) -> list[edge.Event]:
+    return []
+
+
 @edge.app(deadline="30s")
 def measured(camera):
     tracks = camera.apply(nobody).track()
@@ -26,6 +31,7 @@ def measured(camera):
         "zone_count": tracks.zone_count(polygon=ZONE),
         "line_count": tracks.line_count(line=[(0, 0), (1, 1)]),
         "dwell": tracks.dwell(polygon=ZONE),
+        "reported_events": tracks.apply(nothing),
         "window": tracks.window(seconds=1),
     }
 
@@ -34,6 +40,7 @@ COUNTER_FIELDS = {
     "tracks": [{"total", "new"}],
     "zone": [{"now", "inside"}, {"now", "tracks"}],
     "line": [{"in", "out", "crossed"}],
+    "events": [{"total", "events"}],
 }
 
 

@@ -15,28 +15,25 @@ from weakref import WeakSet
 
 import numpy as np
 
+from edgesdk.graph.identity.crop_schedule import CropPace, CropSchedule
 from edgesdk.graph.identity.similarity import PersonSimilarity, Vector
 from edgesdk.graph.identity.travel import TravelTimes
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
-# Embeddings are rationed by a token bucket: while people are in view, a camera earns tokens at this
-# interval and saves some for bursts of arrivals. One token pays for all tracks of one frame.
-_TOKEN_INTERVAL_NS = 1700 * MILLISECOND
-_MAX_TOKENS = 5.0
-# A frame's tracks are embedded when their total gain times the saved tokens reaches this threshold.
-_MIN_GAIN = 0.5
-# A younger track usually shows a person only partly.
-_FIRST_EMBEDDING_NS = SECOND // 2
-# A single embedding is unreliable, so a track's identity may be revised up to the third. More than
-# six add no information.
+_PACE = CropPace(
+    token_interval_ns=1700 * MILLISECOND,
+    min_gain=0.5,
+    first_ns=SECOND // 2,  # a younger track usually shows a person only partly
+    spacing_ns=SECOND,
+    per_track=6,  # more add no information
+)
+# A single embedding is unreliable, so a track's identity may be revised up to the third.
 _EMBEDDINGS_UNTIL_FINAL = 3
-_EMBEDDINGS_PER_TRACK = 6
 # One person in this many is matched on all cameras, so that new transitions are learnt.
 _EXPLORE_ONE_IN = 64
 # Only each person's latest sightings are kept, because lighting changes.
 _MAX_SIGHTINGS = 6
 _MAX_PEOPLE = 10_000
-_CROP_LIMIT_NS = 30 * SECOND
 # The most sightings, and the most arrivals, that are reported to peers at a time.
 _MAX_REPORTS = 100
 # A person who stays in view is announced again at this interval. Without another announcement or
@@ -152,13 +149,9 @@ class _Track:
     person: Person | None = None
     waiting_since_ns: int | None = None
 
-    def gain(self, now_ns: int) -> float:
-        """Returns the value of another embedding: 1 for the first, less for each later one, and
-        little right after another."""
-        if now_ns - self.sighting.entered_ns < _FIRST_EMBEDDING_NS:
-            return 0.0
-        since_sample_ns = now_ns - self.sample_times_ns[-1] if self.sample_times_ns else SECOND
-        return min(1.0, since_sample_ns / SECOND) / (1 + len(self.sample_times_ns)) ** 2
+    @property
+    def entered_ns(self) -> int:
+        return self.sighting.entered_ns
 
     def waits_for_peer(self, match: Person | None, now_ns: int) -> bool:
         """Returns whether it keeps its name for now, although it looks like *match*.
@@ -364,10 +357,7 @@ class CameraIdentities:
     """
 
     def __init__(self, camera: str, directory: IdentityDirectory) -> None:
-        self._tokens = 1.0
-        self._max_crops = 0  # per frame, for a while after a skipped one
-        self._limit_end_ns = 0
-        self._last_frame_ns = 0
+        self._schedule = CropSchedule(_PACE)
         self._compared_with_peers_ns = 0
         self._camera = camera
         self._directory = directory
@@ -393,32 +383,8 @@ class CameraIdentities:
                 self._tracks[track_id] = _Track(sighting)
             self._tracks[track_id].sighting.seen_ns = now_ns
 
-        indices = self._tracks_to_embed([self._tracks[track_id] for track_id in tracks], now_ns)
+        indices = self._schedule.choose([self._tracks[track_id] for track_id in tracks], now_ns)
         return list(range(len(tracks))) if self._directory.everywhere else indices
-
-    def _tracks_to_embed(self, tracks: Sequence[_Track], now_ns: int) -> list[int]:
-        earned_tokens = min(1.0, max(0, now_ns - self._last_frame_ns) / _TOKEN_INTERVAL_NS)
-        self._last_frame_ns = now_ns
-        # An empty view earns only the one token that the next person to enter needs.
-        if tracks or self._tokens < 1:
-            self._tokens = min(_MAX_TOKENS, self._tokens + earned_tokens)
-
-        candidates = {
-            index: track
-            for index, track in enumerate(tracks)
-            if len(track.sample_times_ns) < _EMBEDDINGS_PER_TRACK
-        }
-        gain = sum(track.gain(now_ns) for track in candidates.values())
-        if self._tokens < 1 or gain * self._tokens < _MIN_GAIN:
-            return []
-
-        self._tokens -= 1
-        # As many as the embedder has time for, since the frame is processed anyway.
-        neediest = sorted(candidates, key=lambda index: len(tracks[index].sample_times_ns))
-        chosen = sorted(neediest[: self._max_crops] if now_ns < self._limit_end_ns else neediest)
-        for index in chosen:
-            tracks[index].sample_times_ns.append(now_ns)
-        return chosen
 
     def identify(
         self, tracks: Sequence[int], embeddings: Mapping[int, Vector], now_ns: int
@@ -439,13 +405,8 @@ class CameraIdentities:
 
     def skip(self, tracks: Sequence[int], now_ns: int) -> None:
         """Records that the *tracks* that were :meth:`due` got no embedding, so they stay due."""
-        self._max_crops = max(1, len(tracks) // 2)
-        self._limit_end_ns = now_ns + _CROP_LIMIT_NS
         self._directory.skipped_frames += 1
-        for track_id in tracks:
-            track = self._tracks.get(track_id)
-            if track is not None and now_ns in track.sample_times_ns:
-                track.sample_times_ns.remove(now_ns)
+        self._schedule.skip([self._tracks[one] for one in tracks if one in self._tracks], now_ns)
 
     def _compare_with_peers(self, tracks: Sequence[int], now_ns: int) -> None:
         """Matches the unmatched ones of *tracks* with the people in view of peers, who may have

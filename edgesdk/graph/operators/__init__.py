@@ -42,22 +42,27 @@ FieldType = Literal[
     "entries",
     "durations",
     "exits",
+    "events",
 ]
 """The type of a measurement's field. The first four are measured numbers: a *total* only grows
 until its counter restarts, and a *duration* is in seconds. A *period*, in seconds, and a *text*
 are fixed. *ids* is a list of track ids, and *dwell_times* has seconds by track. *entries* has the
 ``track_id`` and ``label`` of each, *crossings* also its ``direction``, ``origin`` and ``speed``,
-and *exits* its ``seconds``. *durations* has seconds for each id of another field."""
+and *exits* its ``seconds``. *durations* has seconds for each id of another field. *events* has an
+application's own."""
 
-Counted = Literal["tracks", "zone", "line"]
+Counted = Literal["tracks", "zone", "line", "events"]
 """What a counter counts. Events, SQL and Home Assistant then expect these fields:
 
 - ``tracks``: ``total``, and the ids in ``new``.
 - ``zone``: ``now``, and the ids in ``inside`` or the dwell times in ``tracks``. It has the
   parameter ``polygon``, which is None for the whole frame.
 - ``line``: ``in``, ``out``, and ``crossings``, whose ids are also in ``crossed``.
+- ``events``: ``total``, and ``events``. Its first input is no stream of tracks.
 """
 
+EVENT_COUNT = "reported_events"
+"""The kind of the counter that every output of events gets."""
 MEASURED_TYPES = ("int", "total", "float", "duration")
 USUAL_CONFIRM = 2
 """Up to this *confirm*, a track that travels steadily counts in its first frame beyond a line, and
@@ -92,6 +97,7 @@ class OperatorSpec(NamedTuple):
 
 
 OPERATORS: Mapping[str, OperatorSpec] = {
+    "alive": OperatorSpec("detections:Alive"),
     "analysed_by_camera": OperatorSpec("sample:AnalysedByCamera"),
     "attach": OperatorSpec("detections:Attach"),
     "burst": OperatorSpec("sample:Burst"),
@@ -102,11 +108,17 @@ OPERATORS: Mapping[str, OperatorSpec] = {
         counts="tracks",
     ),
     "crop": OperatorSpec("views:Crop"),
+    "crop_sample": OperatorSpec("reporting.settle:CropSample"),
     "dwell": OperatorSpec(
         "count:Dwell",
         version=3,
         fields={"tracks": "dwell_times", "now": "int", "mean": "duration", "max": "duration"},
         counts="zone",
+    ),
+    EVENT_COUNT: OperatorSpec(
+        "reporting.event_count:EventCount",
+        fields={"total": "total", "events": "events"},
+        counts="events",
     ),
     "filter": OperatorSpec("detections:Filter"),
     "gate": OperatorSpec("gate:Gate", version=4),
@@ -118,7 +130,9 @@ OPERATORS: Mapping[str, OperatorSpec] = {
         counts="line",
         needed_fps=_line_count_fps,
     ),
+    "on_ground": OperatorSpec("speed:OnGround"),
     "sample": OperatorSpec("sample:Sample"),
+    "settle": OperatorSpec("reporting.settle:Settle"),
     "speed": OperatorSpec("speed:Speed", version=2),
     "top": OperatorSpec("detections:Top"),
     "track": OperatorSpec("bytetrack:ByteTrack", version=2),
@@ -164,7 +178,7 @@ def total_fields(kind: str) -> list[str]:
 
 
 def kinds_counting(counted: Counted) -> tuple[str, ...]:
-    """Returns the kinds of the operators that count *counted*: tracks, a zone or a line."""
+    """Returns the kinds of the operators that count *counted*."""
     return tuple(kind for kind, spec in OPERATORS.items() if spec.counts == counted)
 
 

@@ -128,6 +128,10 @@ class ByteTrack:
         """Numbers its tracks after those of a *previous* tracker, which it replaces."""
         self._tracks.last_id = max(self._tracks.last_id, previous._tracks.last_id)
 
+    def live_ids(self) -> list[int]:
+        """Returns the ids of the tracks that have not ended."""
+        return self._tracks.live_ids()
+
     def export_state(self) -> dict[str, Any]:
         """Returns all tracks; if there are too many, the most recently seen confirmed ones."""
         rows = [row for row in self._tracks.export() if _is_bounded(row)]

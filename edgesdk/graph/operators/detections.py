@@ -1,4 +1,4 @@
-"""Filters detections, and adds columns with a second model's results for each."""
+"""Filters detections, adds columns with a second model's results, and lists live tracks."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import numpy as np
 
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.operators.geometry import Points, anchors_in, ignored
+from edgesdk.graph.operators.track_context import TrackContext
 from edgesdk.values import OWN_COLUMNS, Classification, Detections, Embedding, JsonValue
 
 
@@ -109,3 +110,10 @@ class Attach:
         if self._top == 1:
             return items[0] if items else None
         return items
+
+
+class Alive:
+    """Lists the tracks that the tracker still follows."""
+
+    def step(self, tracks: Detections, info: FrameInfo, context: TrackContext) -> list[int]:
+        return list(context.live_ids)

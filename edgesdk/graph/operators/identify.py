@@ -20,7 +20,7 @@ from edgesdk.values import Detections, Embedding
 __all__ = ["SKIPPED", "Identify", "TrackSample"]
 
 SKIPPED = object()
-"""Replaces the embeddings for which an overloaded node had no time."""
+"""Replaces the outputs for crops for which an overloaded node had no time."""
 
 
 class TrackSample:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
@@ -16,6 +17,7 @@ from edgesdk.graph import parameters as check
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.operators.geometry import anchor_of
 from edgesdk.graph.operators.objects.classes import PEOPLE
+from edgesdk.graph.operators.objects.ground import GroundRows, fit_ground
 from edgesdk.graph.operators.objects.ground_map import GroundMap, is_supported
 from edgesdk.graph.operators.objects.steps import TrueSteps
 from edgesdk.graph.operators.state import (
@@ -46,6 +48,9 @@ _MIN_DETERMINANT = 1e-12
 _EXPECTED_SCALE = (
     "metres per pixel (a number above 0), or 3 rows of 3 numbers (an invertible homography)"
 )
+
+
+_Vector = tuple[float, float]
 
 
 class _Position(NamedTuple):
@@ -126,32 +131,43 @@ class Speed:
     def step(
         self, tracks: Detections, info: FrameInfo, context: TrackContext = NO_CONTEXT
     ) -> Detections:
+        velocities = [velocity for _, velocity in self._motions(tracks, info, context)]
+        speeds = (None if one is None else round(math.hypot(*one), 3) for one in velocities)
+        return tracks.with_attribute(self._name, tuple(speeds))
+
+    def without_times(self, tracks: Detections) -> Detections:
+        """Returns its own value *tracks* without what depends on the frames' times."""
+        return tracks.with_attribute(self._name, (None,) * len(tracks))
+
+    def _motions(
+        self, tracks: Detections, info: FrameInfo, context: TrackContext
+    ) -> list[tuple[_Vector, _Vector | None]]:
+        """Returns each track's place, and its velocity if that can be measured."""
         objects = context.estimates_of(tracks)
-        anchors = np.array([anchor_of(estimate.box, "bottom", info) for estimate in objects])
-        anchors = anchors.reshape(-1, 2)
+        anchors = _anchors(objects, info)
         ground_points = self._on_ground(anchors, info).tolist()
         sightings = self._memory.observe(track_ids(tracks), info.capture_mono_ns)
-        speeds = []
-        rows = zip(
-            sightings, objects, ground_points, self._speed_floors(anchors, info), strict=True
-        )
-        for sighting, estimate, (x, y), speed_floor in rows:
+        floors = self._speed_floors(anchors, info)
+
+        motions = []
+        rows = zip(sightings, objects, ground_points, floors, strict=True)
+        for sighting, estimate, (x, y), floor in rows:
             if estimate.track in context.estimates:
                 self._revise(sighting.entry, estimate, info)
             history = sighting.entry.history
             self._record(history, info.capture_mono_ns, x, y)
             covered_ns = history[-1].time_ns - history[0].time_ns
             has_enough_history = covered_ns * _MIN_HISTORY_DIVISOR >= self._over_ns
-            speed = _supported_speed(history, estimate, speed_floor) if has_enough_history else None
-            speeds.append(None if speed is None else round(speed, 3))
-        return tracks.with_attribute(self._name, tuple(speeds))
+            velocity = _supported_velocity(history, estimate, floor) if has_enough_history else None
+            motions.append(((x, y), velocity))
+        return motions
 
     def speed_along(
         self, sightings: Sequence[tuple[ObjectEstimate, int]], info: FrameInfo
     ) -> float | None:
         """Returns the latest speed that one track's *sightings*, each with its capture time, allow
         to measure in frames like *info*. It uses and changes no state."""
-        anchors = np.array([anchor_of(estimate.box, "bottom", info) for estimate, _ in sightings])
+        anchors = _anchors([estimate for estimate, _ in sightings], info)
         ground_points = self._on_ground(anchors, info).tolist()
         way = _Way()
         speed = None
@@ -160,7 +176,8 @@ class Speed:
             self._revise(way, estimate, replace(info, capture_mono_ns=time_ns))
             self._record(way.history, time_ns, x, y)
             if way.history[-1].time_ns > way.history[0].time_ns:
-                speed = _supported_speed(way.history, estimate, speed_floor)
+                velocity = _supported_velocity(way.history, estimate, speed_floor)
+                speed = None if velocity is None else math.hypot(*velocity)
         return round(speed, 2) if speed is not None and speed <= _MAX_SPEED else None
 
     def _revise(self, way: _Way, estimate: ObjectEstimate, info: FrameInfo) -> None:
@@ -207,16 +224,47 @@ class Speed:
         return list(self._scale.speed_floors(points, max(info.width, 1) / max(info.height, 1)))
 
 
-def _supported_speed(
+class OnGround(Speed):
+    """Adds each track's ``position`` and ``velocity`` on a *ground*, in metres and seconds."""
+
+    def __init__(self, *, ground: GroundRows, over_ns: int) -> None:
+        self._mapping = fit_ground(ground).mapping
+        super().__init__(scale=self._mapping, over_ns=over_ns, name="velocity")
+
+    def step(
+        self, tracks: Detections, info: FrameInfo, context: TrackContext = NO_CONTEXT
+    ) -> Detections:
+        depths = self._mapping.depths(_anchors(context.estimates_of(tracks), info))
+        motions = self._motions(tracks, info, context)
+        positions = []
+        velocities = []
+        for depth, (position, velocity) in zip(depths, motions, strict=True):
+            is_measured = depth > 0 and velocity is not None and math.hypot(*velocity) <= _MAX_SPEED
+            positions.append(_rounded(position) if depth > 0 else None)
+            velocities.append(_rounded(velocity) if velocity and is_measured else None)
+        tracks = tracks.with_attribute("position", tuple(positions))
+        return tracks.with_attribute("velocity", tuple(velocities))
+
+
+def _rounded(vector: _Vector) -> _Vector:
+    return round(vector[0], 3), round(vector[1], 3)
+
+
+def _anchors(objects: Sequence[ObjectEstimate], info: FrameInfo) -> NDArray[np.float64]:
+    return np.array([anchor_of(each.box, "bottom", info) for each in objects]).reshape(-1, 2)
+
+
+def _supported_velocity(
     history: Sequence[_Position], estimate: ObjectEstimate, speed_floor: float
-) -> float | None:
-    speed = _speed(history)
+) -> _Vector | None:
+    velocity = _velocity(history)
     is_person = estimate.label.lower() in PEOPLE
-    return speed if is_supported(speed, speed_floor, is_person=is_person) else None
+    is_measured = is_supported(math.hypot(*velocity), speed_floor, is_person=is_person)
+    return velocity if is_measured else None
 
 
-def _speed(history: Sequence[_Position]) -> float:
-    """Returns the speed in metres per second of the least-squares line through *history*.
+def _velocity(history: Sequence[_Position]) -> _Vector:
+    """Returns the velocity in metres per second of the least-squares line through *history*.
 
     A fit is less sensitive to box and timestamp jitter than the first and last positions alone.
     """
@@ -224,8 +272,8 @@ def _speed(history: Sequence[_Position]) -> float:
     samples = np.array([((time_ns - start_ns) / 1e9, x, y) for time_ns, x, y in history])
     samples -= samples.mean(axis=0)
     times = samples[:, 0]
-    velocity = times @ samples[:, 1:] / (times @ times)
-    return float(np.hypot(*velocity))
+    x, y = (times @ samples[:, 1:] / (times @ times)).tolist()
+    return x, y
 
 
 def _subsample(history: Sequence[_Position], limit: int) -> list[list[Any]]:

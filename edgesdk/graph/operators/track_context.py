@@ -75,6 +75,7 @@ class TrackContext(NamedTuple):
         motions: The tracks that have been compared with a moving view, by id.
         follows_loss: Whether frames were lost for seconds since the tracker's last one.
         follows_cut: Whether a jump of a file's timestamps was removed since then.
+        live_ids: The tracks that have not ended, if an operator asks for them.
     """
 
     detected_ids: NDArray[np.int64] | None = None
@@ -90,6 +91,7 @@ class TrackContext(NamedTuple):
     motions: Mapping[int, TrackMotion] = MappingProxyType({})
     follows_loss: bool = False
     follows_cut: bool = False
+    live_ids: Sequence[int] = ()
 
     def motion_of(self, track: int) -> TrackMotion:
         return self.motions.get(track, TrackMotion.CARRIED if self.view_moves else TrackMotion.OWN)

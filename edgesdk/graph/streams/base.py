@@ -12,7 +12,7 @@ from edgesdk.errors import GraphError
 from edgesdk.graph import parameters as check
 from edgesdk.graph.custom import Operator
 from edgesdk.graph.node import Build, DeclaredSink, GraphNode, Role
-from edgesdk.graph.operators import numbers_of
+from edgesdk.graph.operators import EVENT_COUNT, numbers_of
 from edgesdk.graph.operators.clock_windows import fits_clock, zone_of
 from edgesdk.graph.place import Place, did_you_mean, graph_error
 from edgesdk.support.redaction import split_url
@@ -327,13 +327,26 @@ class Stream(Generic[V]):
             )
         return self._sink("sink", {"custom": CustomWriter(kind, target, writer)}, name)
 
+    def _output_node(self) -> GraphNode:
+        """Returns the node whose values an output or a sink of this stream has. For events, that
+        is their counter, which also gets the nearest tracks behind each of their operator's inputs.
+        The first input's come last, and so prevail where two trackers have used one id."""
+        if self._node.output_kind != "events":
+            return self._node
+        sources = dict.fromkeys(filter(None, map(_nearest_objects, self._node.inputs)))
+        inputs = self._node, *reversed(sources)
+        counter = self._add(EVENT_COUNT, "stateful", "measurement", inputs=inputs)
+        return replace(counter, place=self._node.place)
+
     def _sink(self, kind: str, params: dict[str, Any], name: str | None) -> Self:
         if self._node.output_kind == "frames":
             raise _no_such_operator(self, f"to_{kind}")
         if name is not None:
             name = check.text(f"to_{kind}", "name", name)
 
-        sink = DeclaredSink(kind, params, self._node, self._selectors, name, Place.of_caller())
+        sink = DeclaredSink(
+            kind, params, self._output_node(), self._selectors, name, Place.of_caller()
+        )
         self._node.build.sinks.append(sink)
         return self
 
@@ -367,6 +380,17 @@ class RawStream(Stream[RawOutputs], output_kind="raw", noun="raw outputs"):
 def stream_of(node: GraphNode, selectors: tuple[GraphNode, ...]) -> Stream[Any]:
     """Wraps *node* in the stream class for its value type."""
     return Stream._class_of_kind.get(node.output_kind, Stream)(node, selectors)
+
+
+def _nearest_objects(node: GraphNode) -> GraphNode | None:
+    """Returns the nearest tracks from *node* back, or else detections, to which a custom operator
+    may have given ids; None if it has neither."""
+    sources = [node]
+    for source in sources:
+        sources += [earlier for earlier in source.inputs if earlier not in sources]
+    tracks = [source for source in sources if source.output_kind == "tracks"]
+    detections = [source for source in sources if source.output_kind == "detections"]
+    return next(iter(tracks or detections), None)
 
 
 def _combined_selectors(streams: Sequence[Stream[Any]]) -> tuple[GraphNode, ...]:
@@ -442,6 +466,8 @@ def _wrong_kind_message(stream: Stream[Any], required_kind: str) -> str:
 
 def _window_field(node: GraphNode, field: str | None) -> str | None:
     """Checks the *field* of a window over the values of *node*."""
+    if node.output_kind == "events":
+        raise graph_error("window", "needs numbers; Counts has an output's events by period")
     if node.output_kind in ("embedding", "raw"):
         raise graph_error("window", f"needs numbers, and this is a stream of {node.output_kind}s")
     if node.output_kind == "classification" and field is not None:

@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, get_args, overload
 
 from edgesdk.graph import parameters as check
 from edgesdk.graph.custom import Operator
+from edgesdk.graph.events import ATTRIBUTES, MAX_NAME_LENGTH, valid_attributes
 from edgesdk.graph.node import GraphNode, camera_of
 from edgesdk.graph.operators import OPERATORS
 from edgesdk.graph.operators.frame_rate import is_too_slow, warn_too_slow
-from edgesdk.graph.operators.objects.ground import check_ground
+from edgesdk.graph.operators.objects.ground import GroundRows, check_ground
 from edgesdk.graph.operators.speed import check_scale
 from edgesdk.graph.parameters import Model, Points
+from edgesdk.graph.place import graph_error
 from edgesdk.graph.streams.base import MeasurementStream, Stream
 from edgesdk.values import OWN_COLUMNS, Detections, Measurement
 
@@ -105,7 +107,14 @@ class DetectionStream(Stream[Detections], output_kind="detections", noun="detect
 
     @check.call_checked
     def classify(
-        self, model: Model, *, top: int = 1, name: str = "class", pad: float = 0.0
+        self,
+        model: Model,
+        *,
+        top: int = 1,
+        name: str = "class",
+        pad: float = 0.0,
+        settle: bool = False,
+        classes: Sequence[str] | str | None = None,
     ) -> Self:
         """Classifies the crop of each detection and adds the result as a column.
 
@@ -118,12 +127,47 @@ class DetectionStream(Stream[Detections], output_kind="detections", noun="detect
             top: The number of highest-scoring classes to keep.
             name: The column name.
             pad: The margin added to each side of the crop, as a fraction of its width and height.
+            settle: On tracks, classify only a few crops of each, and settle one final answer. The
+                column is None until then. The answer is also the track's attribute *name*, in the
+                column ``attributes``, which crossings, entries, stays and events then carry.
+            classes: With *settle*, the classes of the tracks to classify; None means all.
 
         Examples:
             >>> with_colour = detections.classify("./colour.onnx", name="colour")
+            >>> settled = tracks.classify("./colour.onnx", name="colour", settle=True)
         """
         class_count = int(check.number("classify", "top", top, low=1, high=1000, integer=True))
+        if not isinstance(settle, bool):
+            raise check.wrong("classify", "settle", settle, "True or False")
+        if settle and class_count != 1:
+            raise check.wrong("classify", "top", top, "1, because settle gives one answer")
+        if settle:
+            return self._settled(model, name, pad, classes)
+        if classes is not None:
+            raise check.wrong("classify", "classes", classes, "None without settle; use filter")
         return self._on_crops("classify", model, {"top": class_count}, name, pad)
+
+    def _settled(
+        self, model: Model, name: str, pad: float, classes: Sequence[str] | str | None
+    ) -> Self:
+        """Adds three operators: choose the crops, classify them, and settle each track's answer."""
+        if not isinstance(self, TrackStream):
+            raise graph_error("classify", "settle needs tracks; call .track() first")
+        column = _column_name("classify", name)
+        if column == ATTRIBUTES or not valid_attributes({column: ""}):
+            expected = f"up to {MAX_NAME_LENGTH} printable characters other than {ATTRIBUTES!r}"
+            raise check.wrong("classify", "name", name, expected)
+
+        # Several classifiers share their crops, and none waits for another.
+        tracks_node = self._node
+        while tracks_node.kind in ("attach", "settle"):
+            tracks_node = tracks_node.inputs[0]
+        params = {"classes": check.names("classify", "classes", classes)}
+        sample = self._add("crop_sample", "stateful", "tracks", params, inputs=(tracks_node,))
+        answers = self._crop_inference("classify", model, pad, sample)
+        inputs = self._node, sample, answers
+        node = self._add("settle", "stateful", "tracks", {"name": column}, inputs=inputs)
+        return type(self)(node, self._selectors)
 
     @check.call_checked
     def embed(self, model: Model, *, name: str = "embedding", pad: float = 0.0) -> Self:
@@ -142,22 +186,13 @@ class DetectionStream(Stream[Detections], output_kind="detections", noun="detect
         """Runs *model* on the crop of each detection, and attaches its results as the column
         *name*. *params* are further parameters of the ``attach`` operator."""
         column = _column_name(kind, name)
-        padding = check.number(kind, "pad", pad, low=0, high=2)
-        reference = check.model(kind, "model", model)
 
         # Added columns change no box, so skipping them lets equal crops share one inference.
         boxes_node = self._node
         while boxes_node.kind == "attach":
             boxes_node = boxes_node.inputs[0]
 
-        inference = self._add(
-            kind,
-            "inference",
-            f"{kind}-crops",
-            {"pad": padding},
-            inputs=(camera_of(self._node), boxes_node),
-            model=reference,
-        )
+        inference = self._crop_inference(kind, model, pad, boxes_node)
         node = self._add(
             "attach",
             "value",
@@ -166,6 +201,16 @@ class DetectionStream(Stream[Detections], output_kind="detections", noun="detect
             inputs=(self._node, inference),
         )
         return type(self)(node, self._selectors)
+
+    def _crop_inference(self, kind: str, model: Model, pad: float, boxes: GraphNode) -> GraphNode:
+        """Returns the node that runs *model* on the crop of each of *boxes*."""
+        params = {"pad": check.number(kind, "pad", pad, low=0, high=2)}
+        reference = check.model(kind, "model", model)
+        mocks = self._node.build.mock_classifiers if kind == "classify" else {}
+        if mock := mocks.get(reference, mocks.get(None)):
+            return mock(boxes, self._selectors)
+        inputs = camera_of(self._node), boxes
+        return self._add(kind, "inference", f"{kind}-crops", params, inputs=inputs, model=reference)
 
     @check.call_checked
     def track(
@@ -301,10 +346,7 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
             "confirm": confirm_frames,
         }
         if ground is not None:  # absent by default, which keeps the operator's id
-            try:
-                params["ground"] = check_ground(ground).rows
-            except ValueError as error:
-                raise check.wrong("line_count", "ground", ground, str(error)) from None
+            params["ground"] = _ground_rows("line_count", ground)
         return self._measure("line_count", params)
 
     @check.call_checked
@@ -490,6 +532,52 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
         }
         node = self._add("speed", "stateful", "tracks", params)
         return TrackStream(node, self._selectors)
+
+    @check.call_checked
+    def on_ground(self, ground: Points, *, over: float | str = "1s") -> TrackStream:
+        """Adds the columns ``position``, in metres, and ``velocity``, in metres per second.
+
+        Each is ``(x, y)`` on the axes of *ground*, for the whole object's bottom centre. Both are
+        None above the horizon, and the velocity also wherever :meth:`speed` has no value.
+
+        Args:
+            ground: Four or more rows of (x, y, metres, metres), as for :meth:`line_count`.
+            over: The capture time over which the velocity is measured.
+
+        Examples:
+            >>> square = [(0, 0, 0, 0), (1, 0, 16, 0), (1, 1, 16, 9), (0, 1, 0, 9)]
+            >>> located = tracks.on_ground(square)
+        """
+        params = {
+            "ground": _ground_rows("on_ground", ground),
+            "over_ns": check.seconds("on_ground", "over", over),
+        }
+        return TrackStream(self._add("on_ground", "stateful", "tracks", params), self._selectors)
+
+    @check.call_checked
+    def alive(self) -> Stream[list[int]]:
+        """Returns the ids of all tracks that have not ended, also of hidden and filtered ones.
+
+        A track has ended once its id is missing, and that id never returns. An operator learns
+        this in its next frame, even if it has missed some.
+
+        Examples:
+            >>> @edge.operator(version=1, state=set)
+            ... def ended(known: set[int], alive: list[int]) -> list[int]:
+            ...     gone = sorted(known.difference(alive))
+            ...     known.clear()
+            ...     known.update(alive)
+            ...     return gone
+            >>> endings = tracks.alive().apply(ended)
+        """
+        return Stream(self._add("alive", "value", "value"), self._selectors)
+
+
+def _ground_rows(operator: str, ground: Points) -> GroundRows:
+    try:
+        return check_ground(ground).rows
+    except ValueError as error:
+        raise check.wrong(operator, "ground", ground, str(error)) from None
 
 
 def with_weak_detections(detections: DetectionStream, score: float) -> DetectionStream:

@@ -32,9 +32,9 @@ class MissingOutput(KeyError):
 class RunResult:
     """Holds one frame and the application's outputs for it. It owns its data, so it can be kept.
 
-    ``result["tracks"]`` returns an output as a value of :mod:`edgesdk.values`. An application that
-    returns a single stream has the one output ``"output"``. In a notebook, a result displays as
-    :meth:`plot`.
+    ``result["tracks"]`` returns an output as a value of :mod:`edgesdk.values`, or as a list of
+    events. An application that returns a single stream has the one output ``"output"``. In a
+    notebook, a result displays as :meth:`plot`.
 
     Attributes:
         info: The frame's number, size and capture times.

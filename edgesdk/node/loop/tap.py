@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from edgesdk.core.yuv import YuvImage
 from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.operators.reporting.event_count import events_of, is_event_count
 from edgesdk.node.loop.result import RunResult, State
 from edgesdk.runtime.pipeline.preview import shapes_on
 from edgesdk.support.images.preview import PreviewShape
@@ -167,7 +168,8 @@ def result_of(
     outputs: dict[str, Any] = {}
     models: dict[str, None] = {}
     for result in results:
-        outputs.update(result.values or {})
+        for name, value in (result.values or {}).items():
+            outputs[name] = events_of(value) if is_event_count(value) else value
         for entry in result.record.provenance:
             if entry.card and entry.backend != "python":
                 models[entry.card.partition("+")[0]] = None  # without the camera's update

@@ -136,7 +136,7 @@ class PathPreviews(NodeService):
             assert plan is not None
             for output, index in plan.outputs[app, camera].items():
                 counter = plan.operators[index]
-                if counter.counts:
+                if counter.counts not in (None, "events"):
                     rank = app != edited_app, counter.counts != "tracks"
                     candidates.append((rank, app, output, plan.operators[counter.inputs[0]].id))
         if not candidates:

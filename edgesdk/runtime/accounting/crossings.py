@@ -1,13 +1,14 @@
-"""Carries crossings, and entries and exits of zones, over from frames that end without outputs."""
+"""Carries crossings, entries, exits and events over from frames that end without outputs."""
 
 from __future__ import annotations
 
 from typing import Any
 
+from edgesdk.graph.counting.attributes import SETTLED
 from edgesdk.graph.operators import OPERATORS
 from edgesdk.values import Measurement
 
-_LIST_TYPES = "crossings", "entries", "exits"
+_LIST_TYPES = "crossings", "entries", "exits", "events"
 _LIST_FIELDS = {
     kind: [field for field, field_type in spec.fields.items() if field_type in _LIST_TYPES]
     for kind, spec in OPERATORS.items()
@@ -32,7 +33,7 @@ class UnreportedCrossings:
         """Takes the *values* of a frame whose record has no outputs."""
         for (name, _), value in values.items():
             for field in _list_fields(value):
-                if value.fields[field]:
+                if value.fields.get(field):
                     self._crossings[name, field] = value.fields[field][-_MAX_KEPT:]
 
     def added_to(self, values: _Values) -> _Values:
@@ -45,9 +46,9 @@ class UnreportedCrossings:
             for field in _list_fields(value):
                 if (name, field) not in self._crossings:
                     continue
-                counted = self._crossings.pop((name, field)) + value.fields[field]
+                counted = self._crossings.pop((name, field)) + value.fields.get(field, [])
                 fields = {**completed[name, index].fields, field: counted}
-                if "crossed" in fields:
+                if field == "crossings":
                     fields["crossed"] = [crossing["track_id"] for crossing in counted]
                 completed[name, index] = Measurement(value.kind, fields)
         return completed
@@ -56,4 +57,5 @@ class UnreportedCrossings:
 def _list_fields(value: Any) -> list[str]:
     """Returns the fields in which *value* lists what it has counted."""
     fields = _LIST_FIELDS.get(value.kind, []) if isinstance(value, Measurement) else []
-    return [field for field in fields if field in value.fields]
+    present = [field for field in fields if field in value.fields]
+    return [*present, SETTLED] if present else []

@@ -21,6 +21,7 @@ from edgesdk.graph.operators.track_context import TrackContext
 from edgesdk.graph.plan import PlannedOperator, PlannedRung
 from edgesdk.runtime.accounting.count_rates import CountRates
 from edgesdk.runtime.accounting.crossings import UnreportedCrossings
+from edgesdk.runtime.accounting.event_outputs import EventOutputs
 from edgesdk.runtime.accounting.latency import LatencyHistogram
 from edgesdk.runtime.accounting.ledger import Channel, End
 from edgesdk.runtime.accounting.model_use import ModelUseCounts
@@ -201,6 +202,7 @@ class ResultOrigin(NamedTuple):
         view: The frame, if the pipeline keeps its pixels.
         view_moves: Whether counting is suspended, because the whole view moves.
         contexts: The context of each built-in tracker among *stages*, by index.
+        frame: Tells the frame from all others of this process.
     """
 
     outputs: Mapping[str, int]
@@ -209,6 +211,7 @@ class ResultOrigin(NamedTuple):
     view: FrameView | None
     view_moves: bool = False
     contexts: Mapping[int, TrackContext] = MappingProxyType({})
+    frame: int = 0
 
 
 @dataclass(frozen=True, eq=False, slots=True)
@@ -242,6 +245,7 @@ class ResultStream:
         self.latency = LatencyHistogram()
         self.count_rates = CountRates()
         self.model_use = ModelUseCounts()
+        self.events = EventOutputs()
         self.last_outputs: dict[str, Any] = {}
         self.last_rung = (0, 1.0)
         """The degradation level and accuracy of the last record."""
@@ -276,6 +280,8 @@ class ResultStream:
         values = self._unreported_crossings.added_to(self._values_of(task, requested))
         view_moves = task.view_moves(app)
         self.count_rates.note_view(camera, task.info, moves=view_moves)
+        for (name, _), value in values.items():
+            self.events.note(name, value, task.info.capture_utc_ns, now_ns)
 
         end, outputs = _end_and_outputs(values, requested, is_late=now_ns > pending.deadline_ns)
         elapsed_ns = now_ns - task.started_ns
@@ -331,7 +337,13 @@ class ResultStream:
         if result.record.outputs is not None:
             self.last_outputs = result.record.outputs
             origin = ResultOrigin(
-                requested.outputs, task.stages, task.values, task.view, view_moves, task.contexts
+                requested.outputs,
+                task.stages,
+                task.values,
+                task.view,
+                view_moves,
+                task.contexts,
+                task.key,
             )
             result = replace(result, origin=origin)
 

@@ -15,13 +15,14 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from edgesdk.graph.events import Event
 from edgesdk.runtime.isolation.protocol import MAX_REPLY_BYTES
 from edgesdk.support.records import encode
 from edgesdk.values import Classification, Detections, Embedding, Measurement, Picture, RawOutputs
 
 VALUE_CLASSES: Mapping[str, type[Any]] = {
     kind.__name__: kind
-    for kind in (Classification, Detections, Embedding, Measurement, Picture, RawOutputs)
+    for kind in (Classification, Detections, Embedding, Event, Measurement, Picture, RawOutputs)
 }
 _BUILT_IN_CLASSES = tuple(VALUE_CLASSES.values())
 _FIELDS = {kind: [field.name for field in dataclasses.fields(kind)] for kind in _BUILT_IN_CLASSES}

@@ -20,6 +20,7 @@ from typing import Any
 from edgesdk.core.sampling import periods_between
 from edgesdk.graph.frames import FrameInfo, FrameView, camera_detections_of, with_camera_detections
 from edgesdk.graph.operators.identify import SKIPPED, Identify
+from edgesdk.graph.operators.reporting.settle import Settle
 from edgesdk.graph.plan import PlannedOperator
 from edgesdk.runtime.accounting.count_rates import CountRates
 from edgesdk.runtime.accounting.ledger import DECODING, End
@@ -44,6 +45,7 @@ from edgesdk.runtime.pipeline.services import PipelineServices, replay_of
 from edgesdk.runtime.pipeline.services import Port as Port
 from edgesdk.runtime.pipeline.stages import RequestedOutputs, Stage, StageClock, StageGraph
 from edgesdk.support.records import Provenance
+from edgesdk.values import Detections
 
 _BACKLOG_DROP = Missing(End("dropped", "backlog"))
 _REJECTED_STAGE = -1
@@ -448,9 +450,7 @@ class CameraPipeline:
 
     def _start_stage(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> None:
         """Runs *stage*, or passes it to an executor, a thread or the queue of a stateful stage."""
-        # Tracks and their alarms must not be lost because the embedder had no time.
-        lacks_embeddings = isinstance(stage.step, Identify) and isinstance(inputs[-1], Missing)
-        if lacks_embeddings and inputs[-1].end.state == "dropped":
+        if _has_optional_crops(stage) and _is_dropped(inputs[-1]):
             inputs = [*inputs[:-1], SKIPPED]
 
         missing = _first_missing(inputs)
@@ -572,6 +572,8 @@ class CameraPipeline:
             task = self._tasks.get(key)
             if task is None:
                 continue  # the frame was abandoned
+            if inputs is None and _has_optional_crops(stage):
+                inputs = _without_crops(task, stage)
             if inputs is None:  # they did not arrive in time, and a newer frame is waiting
                 self.settle(task, stage, Missing(End("dropped", "deadline")))
             elif isinstance(inputs, Missing):
@@ -628,6 +630,21 @@ class CameraPipeline:
             if stage.index in task.computed and app in stage.planned.applications:
                 provenance += self._runner.provenance(task, stage)
         return provenance
+
+
+def _has_optional_crops(stage: Stage) -> bool:
+    """Tracks, their counts and their alarms must not be lost because a second model had no time."""
+    return isinstance(stage.step, Identify | Settle)
+
+
+def _is_dropped(value: Any) -> bool:
+    return isinstance(value, Missing) and value.end.state == "dropped"
+
+
+def _without_crops(task: FrameTask, stage: Stage) -> list[Any] | None:
+    """Returns the inputs of *stage*, if only the outputs for its crops are overdue."""
+    tracks = [task.values.get(index) for index in stage.inputs[:-1]]
+    return [*tracks, SKIPPED] if all(isinstance(one, Detections) for one in tracks) else None
 
 
 def _first_missing(values: Sequence[Any]) -> Missing | None:

@@ -10,7 +10,6 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from edgesdk.graph.operators.count import TrackCount, ZoneCount
-from edgesdk.graph.operators.line_count import LineCount
 from edgesdk.graph.operators.presence import PresentBefore
 from edgesdk.graph.operators.track_context import TrackContext
 from edgesdk.runtime.accounting.totals import TotalName, TotalsStore
@@ -80,8 +79,10 @@ class Counting:
 
     def _give_own_origins(self, task: FrameTask, line: Stage, value: Measurement) -> None:
         """Gives each application that shares *line* the crossings with its own names of origins."""
-        for app, crossings in task.crossings[line.index].items():
-            if crossings == value.fields["crossings"]:
+        for app, own in task.crossings[line.index].items():
+            shared = value.fields["crossings"]  # which have the attributes
+            crossings = [both | origin for both, origin in zip(shared, own, strict=True)]
+            if crossings == shared:
                 continue
             for key in self._graph.named_stages():
                 if (key[0], key[2]) == (app, line.index):
@@ -146,7 +147,7 @@ class Counting:
         total = None if self._totals is None else self._totals.get(name)
         counts = {} if total is None else total.counts
         counter.totals = {field: counts.get(field, 0) for field in counter.totals}
-        if total is not None and not isinstance(counter, LineCount):
+        if total is not None and isinstance(counter, TrackCount | ZoneCount):
             # The objects that were present when the totals were stored are already counted.
             counter.counted_before.expect(total.now)
         if total is not None and isinstance(counter, ZoneCount):

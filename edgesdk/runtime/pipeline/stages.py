@@ -56,8 +56,10 @@ class Stage:
         inputs: The indices of its input stages.
         takes_frames: Whether one of its inputs is a frame's pixels.
         own: Whether it is a custom operator, written by the user.
+        is_counter: Whether it is a built-in counter of tracks.
         on_backbone: Whether it is an inference on the outputs of another one, its "backbone".
         crops: Whether it is an inference on one crop per detection, directly or by its backbone.
+        has_sampled_crops: Whether those are the few crops from which an attribute settles.
         boxes: For an inference on crops, the index of the stage that provides their boxes.
         box_sources: For an inference on crops, the operators on which their boxes depend.
         options: For an inference, the thresholds with which its outputs are decoded.
@@ -66,7 +68,7 @@ class Stage:
             any.
         score_check: Set for a tracker.
         model_list: For a tracker, the detector before it, if that has a list of models.
-        tracker: For a counter or ``speed``, the index of the built-in tracker before it, or -1.
+        tracker: For an operator that takes its context, the index of the tracker before it, or -1.
         thread: For a custom operator, the name of the thread that calls it.
         is_running: Whether that thread is calling it now.
         step: The operator's instance, which holds its state and has a ``step`` method. Sources and
@@ -82,7 +84,7 @@ class Stage:
         self.takes_frames = any(plan.operators[index].gives == "frames" for index in self.inputs)
         self.stateful = planned.role == "stateful"
         self.own = planned.custom is not None
-        self.is_counter = planned.counts is not None
+        self.is_counter = planned.counts not in (None, "events")
         self.thread = f"{thread_of(planned)}/{planned.camera}"
         self.is_running = False
 
@@ -91,6 +93,7 @@ class Stage:
         self.crops = backbone.role == "inference" and len(backbone.inputs) > 1
         self.boxes = backbone.inputs[-1] if backbone.inputs else -1
         self.box_sources = _sources_of(plan, self.boxes) if self.crops else []
+        self.has_sampled_crops = self.crops and plan.operators[self.boxes].kind == "crop_sample"
 
         has_step = planned.role not in ("source", "inference")
         starts_later = self.own and self.stateful
@@ -108,7 +111,7 @@ class Stage:
         is_tracker = planned.kind == "track" and not self.own
         self.score_check = TrackScoreCheck(planned) if is_tracker else None
         self.model_list = _model_list_before(plan, planned) if is_tracker else None
-        takes_context = self.is_counter or (planned.kind == "speed" and not self.own)
+        takes_context = self.is_counter or planned.kind in ("speed", "on_ground", "alive")
         self.tracker = _tracker_before(plan, planned) if takes_context else -1
 
     def start(self) -> Step:

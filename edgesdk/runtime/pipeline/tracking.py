@@ -15,16 +15,22 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
+from edgesdk.graph.counting.attributes import CountedAttributes
 from edgesdk.graph.counting.crossings import CrossingsByApp, CrossingValues, LineFrame
 from edgesdk.graph.counting.lost_frames import Arrivals, LostFrames
 from edgesdk.graph.counting.untimed import without_speeds, without_stays
+from edgesdk.graph.events import ATTRIBUTES
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.bytetrack import ByteTrack
 from edgesdk.graph.operators.count import TrackCount, ZoneCount
+from edgesdk.graph.operators.identify import SKIPPED
 from edgesdk.graph.operators.line_count import LineCount
 from edgesdk.graph.operators.objects.crowd import Crowd
 from edgesdk.graph.operators.objects.own_motion import SPEED_LEVELS, OwnMotion, speed_level
+from edgesdk.graph.operators.reporting.event_count import EventCount
+from edgesdk.graph.operators.reporting.settle import CropSample
 from edgesdk.graph.operators.rotation import rotated_context, rotated_detections, rotated_frame
+from edgesdk.graph.operators.speed import Speed
 from edgesdk.graph.operators.track_context import NO_CONTEXT, TrackContext
 from edgesdk.graph.operators.view_motion import ViewMotion
 from edgesdk.runtime.pipeline.services import FrameHistory, Start, replay_of
@@ -58,10 +64,10 @@ ASSUMED_RATE_KEY = "assumed rate"
 KEYS_BEYOND_PIXELS = SWEEPING_KEY, MODEL_RANK_KEY, LOSS_KEY, CUT_KEY, ASSUMED_RATE_KEY
 """Begin the keys that a replay cannot derive from the video."""
 
-CounterWithTotals = TrackCount | ZoneCount | LineCount
+CounterWithTotals = TrackCount | ZoneCount | LineCount | EventCount
 
 # The operators, besides counters, whose parameters are positions or sizes in the frame.
-_POSITIONAL_KINDS = ("filter", "speed")
+_POSITIONAL_KINDS = ("filter", "speed", "on_ground")
 _FULL_TURN = 360
 
 
@@ -124,6 +130,8 @@ class Tracking:
         self._app = app
         self._crossing_values: dict[int, CrossingValues] = defaultdict(CrossingValues)  # by group
         self._line_names = _line_names(graph)
+        self._attributes: dict[int, CountedAttributes] = defaultdict(CountedAttributes)
+        self._lists_live_ids = any(one.planned.kind == "alive" for one in graph.stages.values())
 
         self._view_motions: dict[int, ViewMotion] = {}
         """Detects a moving view, by the index of each counter's tracker of a fixed camera."""
@@ -141,6 +149,8 @@ class Tracking:
         for stage, previous_stage in self._graph.common_stages(previous._graph):
             if stage.index in self._lost_frames and previous_stage.index in previous._lost_frames:
                 self._lost_frames[stage.index] = previous._lost_frames[previous_stage.index]
+            if previous_stage.index in previous._attributes:
+                self._attributes[stage.index] = previous._attributes[previous_stage.index]
             if stage.index in self._line_names:
                 values = previous._crossing_values[previous._groups[previous_stage.index][0].index]
                 self._crossing_values[self._groups[stage.index][0].index] = values
@@ -199,20 +209,38 @@ class Tracking:
             frame.contexts[stage.index] = self._context(stage, tracks, frame)
             return tracks
         if stage.is_counter:
-            return self._count(stage, inputs[0], frame)
+            value = self._count(stage, inputs[0], frame)
+            return self._with_attributes(stage, value, inputs[:1], frame.info)
+        if isinstance(stage.step, EventCount):
+            value = stage.run(inputs, frame.info)
+            return self._with_attributes(stage, value, inputs[1:], frame.info)
 
         if stage.own and stage.stateful:  # only a recount calls these here
             self._repeat_restart(stage, frame.info)
+        if inputs[-1] is SKIPPED:
+            sample = self._graph.stages[stage.inputs[1]].step
+            if isinstance(sample, CropSample):
+                sample.skip(inputs[1], frame.info)
 
         is_positional = not stage.own and stage.planned.kind in _POSITIONAL_KINDS
         degrees = self._rotation(frame.info) if is_positional else 0
         contexts = [frame.contexts[stage.tracker]] if stage.tracker in frame.contexts else []
-        if is_positional and stage.planned.kind == "speed" and self._is_untimed(frame.info):
+        if degrees:
+            output = _run_rotated(stage, inputs[0], frame.info, degrees, *contexts)
+        else:
+            output = stage.run(inputs, frame.info, *contexts)
+        if isinstance(stage.step, Speed) and self._is_untimed(frame.info):
             self._warn_of_assumed_rate()
-            return inputs[0].with_attribute(stage.planned.params["name"], (None,) * len(inputs[0]))
-        if not degrees:
-            return stage.run(inputs, frame.info, *contexts)
-        return _run_rotated(stage, inputs[0], frame.info, degrees, *contexts)
+            return stage.step.without_times(output)
+        return output
+
+    def _with_attributes(
+        self, counter: Stage, value: Measurement, inputs: Sequence[Detections], info: FrameInfo
+    ) -> Measurement:
+        sources = [
+            one for one in inputs if isinstance(one, Detections) and ATTRIBUTES in one.attributes
+        ]
+        return self._attributes[counter.index].added_to(value, sources, info) if sources else value
 
     def _is_untimed(self, info: FrameInfo) -> bool:
         return self.has_assumed_rate or (
@@ -337,6 +365,8 @@ class Tracking:
         """Returns the context of the tracker in *stage*, which has just returned *tracks*."""
         assert isinstance(stage.step, ByteTrack)
         context = stage.step.context
+        if self._lists_live_ids:
+            context = context._replace(live_ids=stage.step.live_ids())
         if self._is_sweeping(frame):
             context = context._replace(is_searching=True)
         lost_frames, info = self._lost_frames[stage.index], frame.info

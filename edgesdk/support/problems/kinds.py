@@ -15,6 +15,7 @@ Kind = Literal[
     "unanalysed",
     "unrecorded",
     "slow",
+    "event_flood",
     "stream",
     "listed_node",
     "disk",
@@ -87,6 +88,7 @@ KINDS: dict[Kind, KindRule] = {
     "slow": KindRule(
         "A camera is analysed at well under its rate", _ALARM | Outlet.READYZ | Outlet.TOP, "camera"
     ),
+    "event_flood": KindRule("An application reports too many events", _LOSS, "camera"),
     "stream": KindRule(
         "Either a firmware's small frames or its encoded video have stopped",
         _CLUSTER_ADVICE | Outlet.READYZ,

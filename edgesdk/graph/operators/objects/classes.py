@@ -32,7 +32,7 @@ _LASTING_NS = SECOND
 
 
 @dataclass(slots=True)
-class _Ballot:
+class Ballot:
     """Holds the *votes* of one track by label and label id, and since when it has its *label*."""
 
     votes: dict[tuple[str, int], float] = field(default_factory=dict)
@@ -71,7 +71,7 @@ class ClassVotes:
     """
 
     def __init__(self) -> None:
-        self._memory: TrackMemory[_Ballot] = TrackMemory(_Ballot)
+        self._memory: TrackMemory[Ballot] = TrackMemory(Ballot)
 
     def vote(self, tracks: Detections, now_ns: int) -> tuple[Detections, list[str]]:
         """Adds the *tracks* of a frame. Returns them, and the leading class of each.
