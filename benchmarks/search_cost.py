@@ -35,7 +35,8 @@ from events import append_results, link_video, write_segment
 from host_cost import Bench, Program
 
 from edgesdk.capture.recording.files import FRAMES_FILE, hour_folder, video_name
-from edgesdk.history.events.index import EventIndex, EventQuery
+from edgesdk.history.events.index import EventIndex
+from edgesdk.history.events.listing import EventQuery
 from edgesdk.history.events.result_worker import refresh_hour
 from edgesdk.history.sql.packing import pack_hour
 from edgesdk.history.store.archive import Archive

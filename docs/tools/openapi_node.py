@@ -12,7 +12,7 @@ from edgesdk.history.audit.comparison import AuditReport
 from edgesdk.history.audit.tally import CrossingTally
 from edgesdk.history.counts.report import CountReport
 from edgesdk.history.events.heat_maps import HeatMap
-from edgesdk.history.events.index import EventRow
+from edgesdk.history.events.listing import EventRow
 from edgesdk.history.events.marks import EventMark, MarkedTrack
 from edgesdk.history.mark_operations import CameraLearning, LearningAction
 from edgesdk.history.places.report import OccupancyCorrection, PlaceStatus

@@ -1,4 +1,4 @@
-"""Prints the origins, speeds and stays of ``edgesdk counts``."""
+"""Prints the origins, events, attributes, speeds and stays of ``edgesdk counts``."""
 
 from __future__ import annotations
 
@@ -28,6 +28,8 @@ def print_values(report: CountReport, *, with_histograms: bool) -> None:
         print_table(["camera", "from", "to", "class", "in", "out"], movements)
         print()
 
+    _print_events(report)
+    _print_attributes(report)
     for kind, title in (("line", f"Speeds in {report.speed_unit}"), ("zone", "Stays in seconds")):
         rows = []
         for counter in report.counters:
@@ -44,6 +46,32 @@ def print_values(report: CountReport, *, with_histograms: bool) -> None:
 
     for counter in report.counters if with_histograms else ():
         _print_histograms(counter, report.speed_unit)
+
+
+def _print_events(report: CountReport) -> None:
+    rows = []
+    for counter in report.counters:
+        for label, (count, _) in counter.total.classes.items() if counter.kind == "events" else ():
+            rows.append([f"{counter.title}: {counter.name}", label, count])
+    if rows:
+        print("Events")
+        print_table(["output", "label", "events"], rows)
+        print()
+
+
+def _print_attributes(report: CountReport) -> None:
+    rows = []
+    for counter in report.counters:
+        for label, by_name in (counter.total.attributes or {}).items():
+            for name, values in by_name.items():
+                for value, (inward, outward) in values.items():
+                    subject = f"{counter.title}: {counter.name}", label, name, value or "(unsure)"
+                    if inward or outward:
+                        rows.append([*subject, inward, outward if counter.kind == "line" else "-"])
+    if rows:
+        print("Attributes")
+        print_table(["output", "class", "attribute", "value", "in", "out"], rows)
+        print()
 
 
 def period_columns(counter: CounterReport, speed_unit: str) -> list[str]:

@@ -53,7 +53,9 @@ def counts(
         ),
     ] = None,
     camera: Annotated[str, Option(metavar="NAME", help="Only this camera.")] = "",
-    name: Annotated[str, Option("--name", metavar="NAME", help="Only this line or zone.")] = "",
+    name: Annotated[
+        str, Option("--name", metavar="NAME", help="Only this line, zone or output.")
+    ] = "",
     config: ConfigFile = None,
     history: HistoryFolder = None,
     as_csv: Annotated[bool, Option("--csv", help="Print CSV for spreadsheets.")] = False,

@@ -12,7 +12,7 @@ from edgesdk.support.speeds import SpeedUnit, parse_speed
 from edgesdk.support.time_units import SECOND
 
 if TYPE_CHECKING:
-    from edgesdk.history.events.index import EventRow
+    from edgesdk.history.events.listing import EventRow
     from edgesdk.history.view_requests import NodeEvents
 
 # The longest pause in a track whose camera is handed over, with the difference between two clocks.
@@ -71,6 +71,8 @@ def merge_events(
         "next": None if next_position is None else "{}:{}".format(*next_position),
         "labels": sorted({label for page in pages.values() for label in page.labels}),
         "zones": sorted({zone for page in pages.values() for zone in page.zones or ()}),
+        "outputs": sorted({name for page in pages.values() for name in page.outputs}),
+        "attributes": sorted({text for page in pages.values() for text in page.attributes}),
         "cameras": _cameras(pages),
         "nodes": sorted(node for node, page in pages.items() if page.cameras is not None),
         "absent": absent,
@@ -99,6 +101,7 @@ def _with_tracks_joined(events: list[EventRow], pages: Mapping[str, NodeEvents])
             first.end_us = max(first.end_us, event.end_us)
             first.zones = sorted({*first.zones, *event.zones})
             first.stays = longest_stays(first.stays, event.stays)
+            first.attributes = event.attributes | first.attributes
             first.identity = event.identity or first.identity
         else:
             first = event

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import cv2
@@ -65,9 +65,12 @@ class FrameDetails:
         with self._decoders:
             return jpeg_of(self._archive.root / camera, rows[0]) if len(rows) else None
 
-    def thumbnail(self, camera: str, utc_ns: int, box: Box | None) -> bytes | None:
+    def thumbnail(
+        self, camera: str, utc_ns: int, box: Box | None, outlines: Sequence[Box] = ()
+    ) -> bytes | None:
         """Returns a small JPEG of *box* and its surroundings; None if that time is not recorded.
-        Beside a client's lists, the nearest image within a minute serves. Raises CaptureError."""
+        Beside a client's lists, the nearest image within a minute serves. *outlines* are drawn in
+        place of *box*. Raises CaptureError."""
         rows = self._archive.video_rows(camera, utc_ns - SECOND, utc_ns + SECOND)
         if not len(rows):
             rows = self._archive.images_for_lists(camera, utc_ns)
@@ -75,7 +78,9 @@ class FrameDetails:
             return None
         with self._decoders:
             pixels = pixels_of(self._archive.root / camera, _nearest(rows, utc_ns))
-        _, jpeg = cv2.imencode(".jpg", _crop_around(pixels, box))
+        if box and not outlines:
+            outlines = [box]
+        _, jpeg = cv2.imencode(".jpg", _crop_around(pixels, box, outlines))
         return jpeg.tobytes()
 
     def frame_outputs(self, camera: str, utc_ns: int) -> dict[str, Any] | None:
@@ -236,8 +241,8 @@ def _nearest(rows: Any, utc_ns: int) -> Any:
     return rows[abs(rows["utc_ns"] - utc_ns).argmin()]
 
 
-def _crop_around(pixels: NDArray[np.uint8], box: Box | None) -> Any:
-    """Returns a crop in the thumbnail's shape in which *box* has a margin, and is outlined."""
+def _crop_around(pixels: NDArray[np.uint8], box: Box | None, outlines: Sequence[Box]) -> Any:
+    """Returns a crop in the thumbnail's shape in which *box* has a margin, with the *outlines*."""
     # All sizes and points are arrays of x and y, in pixels of the frame.
     frame_size = np.array(pixels.shape[1::-1])
     corners = np.nan_to_num(np.array(box or (0, 0, 1, 1))).clip(0, 1).reshape(2, 2) * frame_size
@@ -252,7 +257,8 @@ def _crop_around(pixels: NDArray[np.uint8], box: Box | None) -> Any:
     zoom = min(_THUMBNAIL_SIZE / crop_size)
     thumbnail_size = np.maximum(1, (crop_size * zoom).round()).astype(int).tolist()
     crop = cv2.resize(pixels[top:bottom, left:right], thumbnail_size, interpolation=cv2.INTER_AREA)
-    if box is not None:
+    for outline in outlines:
+        corners = np.nan_to_num(np.array(outline)).clip(0, 1).reshape(2, 2) * frame_size
         top_left, bottom_right = ((corners - origin) * zoom).round().astype(int).tolist()
         cv2.rectangle(crop, top_left, bottom_right, _OUTLINE_BGR, 2)
     return crop

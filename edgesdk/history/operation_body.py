@@ -8,6 +8,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from edgesdk.errors import UsageError
+from edgesdk.graph.events import MAX_TRACKS
 from edgesdk.history.events.summary import Box
 
 BoundedName = Annotated[str, msgspec.Meta(max_length=1000)]
@@ -23,6 +24,7 @@ class OperationBody(msgspec.Struct, frozen=True, kw_only=True):
     at: _Time = 0.0
     until: _Time = 0.0
     box: Box | None = None
+    outlines: Annotated[tuple[Box, ...], msgspec.Meta(max_length=MAX_TRACKS)] = ()
     place: tuple[_Share, _Share] = (0.5, 0.5)
     codecs: Annotated[tuple[BoundedName, ...], msgspec.Meta(max_length=8)] = ("h264",)
     seek: bool = True

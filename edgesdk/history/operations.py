@@ -17,7 +17,8 @@ from edgesdk.history.counts.logs import TimeSpan
 from edgesdk.history.counts.node_counts import CountReader
 from edgesdk.history.counts.repeated_events import repeated_crossings
 from edgesdk.history.events.heat_maps import HeatMap, read_heat_map
-from edgesdk.history.events.index import EventIndex, EventQuery, EventRow, bounded_names
+from edgesdk.history.events.index import EventIndex
+from edgesdk.history.events.listing import EventQuery, EventRow, bounded_names
 from edgesdk.history.events.marks import show_marks
 from edgesdk.history.events.summary import PEAK_US, highest
 from edgesdk.history.frame_details import FrameDetails
@@ -102,7 +103,7 @@ class HistoryOperations:
             requests.TIMELINE.bind(lambda body: self._timeline(body.at_ns, body.until_ns, caller)),
             requests.IMAGE.bind(lambda body: frames.image(body.camera, body.at_ns)),
             requests.THUMBNAIL.bind(
-                lambda body: frames.thumbnail(body.camera, body.at_ns, body.box)
+                lambda body: frames.thumbnail(body.camera, body.at_ns, body.box, body.outlines)
             ),
             requests.MOMENT.bind(lambda body: frames.frame_outputs(body.camera, body.at_ns)),
             requests.WHY.bind(lambda body: frames.trace(body.camera, body.at_ns, body.place)),
@@ -166,10 +167,12 @@ class HistoryOperations:
         return NodeEvents(
             events=page.events,
             next=page.next,
-            labels=bounded_names(page.labels),
+            labels=bounded_names(page.choices.labels),
             notes=list(dict.fromkeys([*self._access.disk_notes(), *page.notes]))[:_MAX_NOTES],
             cameras=titles,
-            zones=bounded_names(page.zones),
+            zones=bounded_names(page.choices.zones),
+            outputs=bounded_names(page.choices.outputs),
+            attributes=bounded_names(page.choices.attributes),
             shared=self._access.shared_cameras(),
             source=self._access.owner,
             repeated=repeated,

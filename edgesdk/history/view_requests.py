@@ -13,7 +13,7 @@ from edgesdk.history.corrections.report import CameraLearning
 from edgesdk.history.counts.copies import SourcedLog
 from edgesdk.history.counts.node_counts import CountRequest, NodeCounts
 from edgesdk.history.events.heat_maps import HeatMap
-from edgesdk.history.events.index import MAX_EVENTS, EventQuery, EventRow, Position
+from edgesdk.history.events.listing import MAX_EVENTS, EventQuery, EventRow, Position
 from edgesdk.history.events.marks import EventMark, MarkedTrack
 from edgesdk.history.operation_body import (
     BoundedName,
@@ -52,6 +52,8 @@ class NodeEvents(msgspec.Struct):
     source: BoundedName | None = None
     repeated: dict[str, list[BoundedName]] = {}
     places: dict[BoundedName, BoundedName] | None = None
+    outputs: list[BoundedName] = []
+    attributes: list[BoundedName] = []
 
 
 @dataclass(frozen=True, eq=False)

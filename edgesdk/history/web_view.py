@@ -346,10 +346,12 @@ class HistoryPage:
         from edgesdk.history.view_requests import EVENTS
 
         unit = self._access().speed_unit
-        query = EVENTS.read_body({**body, **limits_of(body, unit)})
+        own = {"kind": "", "only_own": True} if body.get("kind") == "event" else {}
+        query = EVENTS.read_body({**body, **limits_of(body, unit), **own, "knows_events": True})
         pages, absent = self._ask_all(EVENTS, query)
-        for page in pages.values():  # release 0.10 ignores the limits, and has no values
-            if not all(map(query.is_exceeded_by, page.events)):
+        for page in pages.values():  # earlier releases ignore these filters, and have no values
+            page.events = [event for event in page.events if query.output in ("", event.output)]
+            if not all(map(query.has_values_of, page.events)):
                 page.events, page.next = [], None
         span = query.start_us / 1000, query.end_us / 1000
         missing = missing_periods(self._owner_periods(), absent, query.camera, span)
@@ -382,6 +384,7 @@ class HistoryPage:
             query.name,
             picks_copies=True,
             with_places=with_places,
+            knows_events=True,
         )
         answers, absent = self._ask_all(COUNTS, request, waits=waits)
 

@@ -530,8 +530,8 @@ def test_copied_counts_and_forgotten_spans(written) -> None:
     copies = {hour: msgspec.to_builtins(read_copies(hour)) for hour in was["hours"]}
     for hour, copies_before in was["hours"].items():
         for (*_, log), (*_, log_before) in zip(copies[hour], copies_before, strict=True):
-            if len(log) > len(log_before):
-                assert log.pop() == []  # the values, which releases up to 0.10 did not measure
+            while len(log) > len(log_before):
+                assert log.pop() == []  # the attributes and values, which earlier releases lack
     assert_whole(copies, was["hours"])
     assert_whole(read_sharing(Path("shared/standby/history/door")), was["sharing"])
 

@@ -99,7 +99,8 @@ def _from_keyframe(rows: NDArray[np.void]) -> NDArray[np.void]:
 def _event_times(span: Span, camera: str, marks: Sequence[Verdict]) -> tuple[list[int], list[int]]:
     """Returns when the latest events began: those at a marked place, and the others."""
     # Imported late, because only a command that tests an update needs the index.
-    from edgesdk.history.events.index import LATEST_US, EventIndex, EventQuery
+    from edgesdk.history.events.index import EventIndex
+    from edgesdk.history.events.listing import LATEST_US, EventQuery
 
     query = EventQuery(
         start_us=span.start_ns // MICROSECOND,

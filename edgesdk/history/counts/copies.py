@@ -106,6 +106,7 @@ def _union(first: CounterLog, second: CounterLog) -> CounterLog:
         united_spans([*first.analysed, *second.analysed]),
         united_spans([*first.unreliable, *second.unreliable]),
         sorted(with_new_frames(first.values, second.values), key=lambda item: item.time_us),
+        sorted(with_new_frames(first.attributes, second.attributes)),
     )
 
 
@@ -128,6 +129,7 @@ def by_counter(hours: Iterable[Sequence[SourcedLog]]) -> dict[CounterId, dict[st
                 joined_spans(earlier.analysed, copy.log.analysed),
                 earlier.unreliable + copy.log.unreliable,
                 earlier.values + copy.log.values,
+                earlier.attributes + copy.log.attributes,
             )
     return counters
 

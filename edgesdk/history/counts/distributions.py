@@ -7,16 +7,20 @@ from collections.abc import Mapping, Sequence
 import msgspec
 import numpy as np
 
-from edgesdk.history.counts.histograms import Cells, split_keys, values_of
+from edgesdk.history.counts.histograms import Cells, attribute_of, split_keys, values_of
 from edgesdk.history.counts.logs import DIRECTIONS
 from edgesdk.history.events.summary import Column
 from edgesdk.support.speeds import METRES_PER_SECOND, SpeedUnit
 
 _SPEED_STARTS = {"km/h": range(0, 201, 5), "mph": range(0, 126, 5)}
+_MAX_LISTED_VALUES = 30  # of one attribute and class; the rarer ones are added up
+_OTHER_VALUES = "(other)"
 _STAY_STARTS = (0, 5, 10, 20, 30, 45, 60, 120, 180, 300, 600, 900, 1800, 3600, 7200, 14_400)
 
 Origins = dict[str, tuple[int, int]]
 """``in`` and ``out`` by the line that was crossed before. The empty name is for the others."""
+AttributeCounts = dict[str, dict[str, tuple[int, int]]]
+"""``in`` and ``out`` by attribute and value. The empty value is for the objects without one."""
 ClassCounts = Mapping[str, tuple[int, int]]
 
 
@@ -51,7 +55,7 @@ def step_values(
         own = np.arange(bounds[number], bounds[number + 1])
         own = own[all_steps[own] < step_count]
         steps, bins, numbers = all_steps[own], all_bins[own], cells.counts[own]
-        if not len(own):
+        if not len(own) or attribute_of((label, origin)):
             continue
         if origin is None:
             by_step = _distributions(steps, bins, numbers, step_count, speed_unit)
@@ -78,6 +82,42 @@ def step_values(
             speeds = distributions[index].setdefault(label, Distribution(0, 0, None, None, []))
             speeds.without_value = max(0, inward + outward - speeds.count)
     return origins if any(origins) else [], distributions if has_distributions else []
+
+
+def step_attributes(
+    cells: Cells, counts: Sequence[ClassCounts]
+) -> list[dict[str, AttributeCounts]]:
+    """Returns the attributes by class, for each step and then for the total, like *counts*."""
+    shape = len(counts) - 1, len(DIRECTIONS)
+    all_series, steps, bins = split_keys(cells.keys)
+    numbers = np.where(steps < shape[0], cells.counts, 0)
+    sums = np.bincount(all_series, numbers, len(cells.series))
+    bounds = np.searchsorted(all_series, np.arange(len(cells.series) + 1))
+
+    listed: dict[tuple[str, str], dict[str, list[int]]] = {}  # the cells of each value
+    for number in np.argsort(-sums, kind="stable").tolist():
+        name, value = attribute_of(cells.series[number]) or ("", "")
+        if name and sums[number]:
+            by_value = listed.setdefault((cells.series[number][0], name), {})
+            key = value if len(by_value) < _MAX_LISTED_VALUES else _OTHER_VALUES
+            by_value.setdefault(key, []).extend(range(bounds[number], bounds[number + 1]))
+
+    attributes: list[dict[str, AttributeCounts]] = [{} for _ in counts]
+    for (label, name), by_value in sorted(listed.items()):
+        for value, indices in sorted(by_value.items()):
+            own = np.array(indices)[steps[indices] < shape[0]]
+            table = _table(steps[own], bins[own] % len(DIRECTIONS), cells.counts[own], shape)
+            for index in np.flatnonzero(table.any(axis=1)).tolist():
+                inward, outward = table[index].tolist()
+                by_name = attributes[index].setdefault(label, {})
+                by_name.setdefault(name, {})[value] = inward, outward
+
+    for by_class, classes in zip(attributes, counts, strict=True):
+        for label, by_name in attributes[-1].items():
+            for name in by_name if label in classes else ():
+                values = {label: by_class.setdefault(label, {}).get(name, {})}
+                by_class[label][name] = _with_remainder(values, {label: classes[label]})[label]
+    return attributes
 
 
 def _add_unmeasured(

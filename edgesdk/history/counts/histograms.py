@@ -1,8 +1,8 @@
-"""Counts origins, speeds and stays in sparse histograms, which add up over time and nodes. Pure.
+"""Counts origins, attributes, speeds and stays in sparse histograms, which add up. Pure.
 
 A histogram belongs to a *series* and a *row*, which is a slot of a day or a step of a report. The
 *bins* of a speed or a stay are tenths of a km/h or of a second up to 200, and then grow tenfold
-with each power of ten. Those of an origin are the directions.
+with each power of ten. Those of an origin or an attribute are the directions.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 import msgspec
 import numpy as np
 from msgspec import Meta
+
+from edgesdk.graph.events import MAX_NAME_LENGTH, MAX_TEXT_LENGTH
 
 if TYPE_CHECKING:
     from edgesdk.history.events.summary import Column
@@ -29,7 +31,9 @@ _MAX_BYTES = 256 << 20
 _Text = Annotated[str, Meta(max_length=1000)]
 Series = tuple[_Text, _Text | None]
 """A class and an origin, which is empty for none; or a class and None, for its speeds or stays.
-A zone's empty origin counts its timed entries and unmeasured stays; see ``ObjectValues``."""
+A zone's empty origin counts its timed entries and unmeasured stays; see ``ObjectValues``.
+An attribute takes the place of the origin; see :func:`attribute_series`."""
+_ATTRIBUTE_MARK = "\0"
 
 
 class Histograms(msgspec.Struct, frozen=True, array_like=True):
@@ -49,6 +53,25 @@ class Cells(NamedTuple):
     series: list[Series]
     keys: Column
     counts: Column
+
+
+def attribute_series(label: str, name: str, value: str) -> Series:
+    return label, _ATTRIBUTE_MARK.join(("", name[:MAX_NAME_LENGTH], value[:MAX_TEXT_LENGTH]))
+
+
+def attribute_of(series: Series) -> tuple[str, str] | None:
+    """Returns the name and the value in an :func:`attribute_series`; None for any other."""
+    if not (series[1] or "").startswith(_ATTRIBUTE_MARK):
+        return None
+    name, _, value = (series[1] or "")[1:].partition(_ATTRIBUTE_MARK)
+    return name, value
+
+
+def without_attributes(histograms: Histograms) -> Histograms:
+    cells = summed_cells([(histograms, None)])
+    is_other = np.array([attribute_of(series) is None for series in cells.series], np.bool_)
+    is_kept = is_other[split_keys(cells.keys)[0]]
+    return _packed(Cells(cells.series, cells.keys[is_kept], cells.counts[is_kept]))
 
 
 def bin_of(value: float) -> int:

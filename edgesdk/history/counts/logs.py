@@ -11,13 +11,20 @@ from typing import Literal, NamedTuple, TypeVar
 import msgspec
 import numpy as np
 
-from edgesdk.history.counts.histograms import Histograms, Series, bin_of, histograms_of
+from edgesdk.history.counts.histograms import (
+    Histograms,
+    Series,
+    attribute_series,
+    bin_of,
+    histograms_of,
+)
 from edgesdk.history.events.summary import (
     Column,
     CounterKind,
     EventSummary,
     Measured,
     ResultColumns,
+    StoredEvent,
     row_of,
 )
 from edgesdk.support.speeds import METRES_PER_SECOND
@@ -35,6 +42,7 @@ DIRECTIONS = ("in", "out")
 MAX_NAME_LENGTH = 1000
 """Of a class or a line, in a message between nodes."""
 _KIND_SEPARATOR = "\0"
+_EVENT_KINDS = {"line": "crossing", "events": "event"}
 
 TimeSpan = tuple[int, int]
 CountMark = Literal["not analysed", "partly analysed", "unreliable", "node off", "pending"]
@@ -55,13 +63,25 @@ class ObjectValues(NamedTuple):
     value: Measured | None
 
 
-_Logged = TypeVar("_Logged", tuple[int, str, str], ObjectValues)
+class ObjectAttribute(NamedTuple):
+    """Holds an attribute that was reported at *time_us*, of what was counted at *counted_us*."""
+
+    time_us: int
+    label: str
+    direction: str
+    name: str
+    value: str
+    counted_us: int
+
+
+_Logged = TypeVar("_Logged", tuple[int, str, str], ObjectValues, ObjectAttribute)
 
 
 class CounterLog(msgspec.Struct, frozen=True, array_like=True):
     """Holds the time, class and direction of each object that one output has *counted*.
 
-    An entry into a zone has the direction ``in``. It is empty where an old result leaves it open.
+    An entry into a zone and an own event have the direction ``in``. It is empty where an old result
+    leaves it open.
     """
 
     kind: CounterKind
@@ -69,6 +89,7 @@ class CounterLog(msgspec.Struct, frozen=True, array_like=True):
     analysed: list[TimeSpan]
     unreliable: list[TimeSpan]
     values: list[ObjectValues] = []
+    attributes: list[ObjectAttribute] = []
 
 
 class SlotCounts(msgspec.Struct, frozen=True, array_like=True):
@@ -118,11 +139,13 @@ def counter_logs(results: ResultColumns, summary: EventSummary) -> dict[str, Cou
         is_unreliable = is_continued & np.isin(frames[1:], results.unreliable_frames)
         spans = _spans(results.utc_us[frames], is_unreliable)
         unreliable = [(start, end) for start, end in spans if start < end]
-        if kind == "line":
-            counted, values = _crossings(summary, output, has_other_lines=len(results.lines) > 1)
-        else:
+        if kind == "zone":
             counted, values = _entries(results, output), _stays(results, output)
-        log = CounterLog(kind, counted, analysed, unreliable, values)
+        else:
+            events = [one for one in summary.events if one.kind == _EVENT_KINDS[kind]]
+            counted, values = _crossings(events, output, has_other_lines=len(results.lines) > 1)
+        attributes = _attributes(results, output, totals)
+        log = CounterLog(kind, counted, analysed, unreliable, values, attributes)
         logs[counter_key(logs, output, kind)] = log
     return logs
 
@@ -150,17 +173,35 @@ def _spans(times_us: Column, is_linked: Column) -> list[TimeSpan]:
 
 
 def _crossings(
-    summary: EventSummary, output: str, *, has_other_lines: bool
+    events: Iterable[StoredEvent], output: str, *, has_other_lines: bool
 ) -> tuple[list[tuple[int, str, str]], list[ObjectValues]]:
     crossings = []
     values = []
-    for event in summary.events:
-        if event.crossing and event.outputs[0] == output:
+    for event in events:
+        if event.outputs[0] == output:
             crossings.append((event.start_us, event.label, event.direction))
             origin = event.origin if has_other_lines else event.origin or None
             if origin is not None or event.speed is not None:
                 values.append(ObjectValues(*crossings[-1], origin, event.speed))
     return crossings, values
+
+
+def _attributes(results: ResultColumns, output: str, totals: Column) -> list[ObjectAttribute]:
+    """Returns those of *output* in the frames that have its *totals*."""
+    by_time: dict[int, list[ObjectAttribute]] = {}
+    for one in results.attributions:
+        if one.output == output:
+            by_time.setdefault(one.time_us, []).extend(
+                ObjectAttribute(one.time_us, one.label, one.direction, name, value, one.counted_us)
+                for name, value in one.attributes.items()
+            )
+
+    attributes = []
+    for time_us, reported in by_time.items():
+        first, end = np.searchsorted(results.utc_us, (time_us, time_us + 1))
+        if copies := np.count_nonzero(totals[first:end] >= 0):  # a crash may leave a result twice
+            attributes += reported[: len(reported) // copies]
+    return attributes
 
 
 def _stays(results: ResultColumns, output: str) -> list[ObjectValues]:
@@ -221,7 +262,8 @@ def joined_logs(
         values = with_new_frames(first.values, second.values)
         analysed = joined_spans(first.analysed, second.analysed)
         unreliable = joined_spans(first.unreliable, second.unreliable, max_pause_us=0)
-        logs[key] = CounterLog(second.kind, counted, analysed, unreliable, values)
+        attributes = with_new_frames(first.attributes, second.attributes)
+        logs[key] = CounterLog(second.kind, counted, analysed, unreliable, values, attributes)
     return logs
 
 
@@ -265,7 +307,7 @@ def in_slots(log: CounterLog) -> SlotCounts:
         slots = counts.setdefault(label, [0] * (HOUR_US // SLOT_US * len(DIRECTIONS)))
         slot = time_us % HOUR_US // SLOT_US
         slots[slot * len(DIRECTIONS) + DIRECTIONS.index(direction)] += 1
-    values = [histograms_of(_binned(log))] if log.values else []
+    values = [histograms_of(_binned(log))] if log.values or log.attributes else []
     return SlotCounts(log.kind, counts, log.analysed, sorted(unreliable), values)
 
 
@@ -282,6 +324,13 @@ def _binned(log: CounterLog) -> Iterator[tuple[Series, int, int]]:
         if value is not None:
             yield (label[:MAX_NAME_LENGTH], None), slot, bin_of(value / unit)
 
+    for time_us, label, direction, name, text, counted_us in log.attributes:
+        # A day's histograms have no row for the day before.
+        slot = max(counted_us // SLOT_US - time_us // SLOT_US // SLOTS_PER_DAY * SLOTS_PER_DAY, 0)
+        if direction in DIRECTIONS and slot < SLOTS_PER_DAY:
+            series = attribute_series(label[:MAX_NAME_LENGTH], name, text)
+            yield series, slot, DIRECTIONS.index(direction)
+
 
 def without(log: CounterLog, excluded: Iterable[TimeSpan]) -> CounterLog:
     """Returns *log* as if nothing had been analysed in the *excluded* spans."""
@@ -292,6 +341,7 @@ def without(log: CounterLog, excluded: Iterable[TimeSpan]) -> CounterLog:
             _outside(log.analysed, start_us, end_us),
             _outside(log.unreliable, start_us, end_us),
             [item for item in log.values if not start_us <= item.time_us <= end_us],
+            [item for item in log.attributes if not start_us <= item.time_us <= end_us],
         )
     return log
 
@@ -306,7 +356,9 @@ def within(log: CounterLog, period: TimeSpan) -> CounterLog:
 
     counted = [item for item in log.counted if start_us <= item[0] < end_us]
     values = [item for item in log.values if start_us <= item.time_us < end_us]
-    return CounterLog(log.kind, counted, inside(log.analysed), inside(log.unreliable), values)
+    attributes = [item for item in log.attributes if start_us <= item.time_us < end_us]
+    spans = inside(log.analysed), inside(log.unreliable)
+    return CounterLog(log.kind, counted, *spans, values, attributes)
 
 
 def spans_without(spans: list[TimeSpan], excluded: Iterable[TimeSpan]) -> list[TimeSpan]:

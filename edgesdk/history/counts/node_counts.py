@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import msgspec
 import numpy as np
@@ -17,7 +17,7 @@ from edgesdk.errors import EdgeError
 from edgesdk.graph.operators import total_fields
 from edgesdk.history.counts.copies import CounterId
 from edgesdk.history.counts.days import DayCounts, count_day, read_days, save_day, source_of
-from edgesdk.history.counts.histograms import Histograms, added
+from edgesdk.history.counts.histograms import Histograms, added, without_attributes
 from edgesdk.history.counts.logs import (
     DIRECTIONS,
     LONGEST_PAUSE_US,
@@ -60,7 +60,8 @@ class CountRequest(msgspec.Struct, frozen=True):
     """Asks for the counts in *periods*, in Unix seconds, of one *camera* and *name* or of all.
 
     Release 0.10 gives all its copies only to a node that *picks_copies*, as every node does.
-    A request *with_places* has the periods of ``ReportPeriods.requested``.
+    A request *with_places* has the periods of ``ReportPeriods.requested``. Only a caller that
+    *knows_events* gets own events and attributes, which release 0.11 would refuse or misread.
     """
 
     periods: Annotated[list[tuple[_UnixTime, _UnixTime]], Meta(max_length=MAX_PERIODS)]
@@ -68,6 +69,7 @@ class CountRequest(msgspec.Struct, frozen=True):
     name: _Text = ""
     picks_copies: bool = False
     with_places: bool = False
+    knows_events: bool = False
 
     @property
     def steps(self) -> list[tuple[int, int]]:
@@ -89,6 +91,9 @@ class PeriodFigures(msgspec.Struct, frozen=True, kw_only=True):
     analysed_us: list[_Number]
     unreliable_us: list[_Number]
     values: Histograms | None = None
+
+
+_Figures = TypeVar("_Figures", bound=PeriodFigures)
 
 
 class NodeCounter(PeriodFigures, frozen=True, kw_only=True):
@@ -222,6 +227,8 @@ class CountReader:
                 if request.name in ("", node_counter.name):
                     since_us = set_up_us.get((node_counter.app, node_counter.name), 0)
                     counters.append(msgspec.structs.replace(node_counter, set_up_us=since_us))
+        if not request.knows_events:
+            counters = [_for_earlier_release(one) for one in counters if one.kind != "events"]
         return NodeCounts(counters, is_complete, list(dict.fromkeys(notes))[:5])
 
     def _set_up_times(
@@ -295,12 +302,20 @@ class CountReader:
             return header.counts, header.error
 
         day = count_day(folder, read_hour, self._index.counter_logs)
-        may_save = day_ns + DAY < time.time_ns() and self._access.may_save_cache(
-            camera, f"{folder}/{COUNTS_FILE}"
-        )
+        is_over = day_ns + DAY < time.time_ns()
+        may_save = is_over and self._access.may_save_cache(camera, f"{folder}/{COUNTS_FILE}")
         is_saved = may_save and save_day(folder, day)
         self._unsaved.put(folder, day if not is_saved and day.is_current(folder) else None)
         return day
+
+
+def _for_earlier_release(counter: NodeCounter) -> NodeCounter:
+    def plain(figures: _Figures) -> _Figures:
+        values = figures.values and without_attributes(figures.values)
+        return msgspec.structs.replace(figures, values=values)
+
+    origins = {source: one and plain(one) for source, one in counter.origins.items()}
+    return msgspec.structs.replace(plain(counter), origins=origins)
 
 
 def _first_hours(camera_folder: str) -> Iterator[tuple[int, str]]:
@@ -318,7 +333,7 @@ def planned_counters(plan: ExecutionPlan | None) -> dict[str, dict[tuple[str, st
     for (app, camera), outputs in plan.outputs.items():
         for output, index in outputs.items():
             operator = plan.operators[index]
-            if operator.counts in ("line", "zone") and total_fields(operator.kind):
+            if operator.counts in ("line", "zone", "events") and total_fields(operator.kind):
                 counters.setdefault(camera, {})[app, output] = operator.counts
     return counters
 

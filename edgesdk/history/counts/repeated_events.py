@@ -1,4 +1,4 @@
-"""Finds the crossings in a node's events that the counts leave to another node."""
+"""Finds the crossings and own events of a node that the counts leave to another node."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from edgesdk.history.counts.copies import by_counter, read_copies
 from edgesdk.history.counts.days import own_logs
 from edgesdk.history.counts.logs import HOUR_US
 from edgesdk.history.counts.repeats import find_repeats
-from edgesdk.history.events.index import EventIndex, EventRow
+from edgesdk.history.events.index import EventIndex
+from edgesdk.history.events.listing import EventRow
 from edgesdk.support.time_units import MICROSECOND
 
 
@@ -21,7 +22,7 @@ def repeated_crossings(
 
     The events are of one hour in a camera's *folder*, on the node *source*. Raises HistoryError.
     """
-    crossings = [event for event in events if event.kind == "crossing"]
+    crossings = [event for event in events if event.kind != "track"]
     if not crossings:
         return {}
 
@@ -33,14 +34,15 @@ def repeated_crossings(
 
     others: dict[tuple[str, str, int, str, str], list[list[str]]] = {}
     for (app, output, kind), logs in by_counter(hours).items():
-        if kind == "line" and source in logs:
+        if kind != "zone" and source in logs:
             for position, sources in find_repeats(logs)[source].items():
                 key = app, output, *logs[source].counted[position]
                 others.setdefault(key, []).append(sorted(sources))
 
     repeated = {}
     for event in crossings:
-        key = event.app, event.output, event.start_us, event.label, event.direction
+        direction = "in" if event.kind == "event" else event.direction
+        key = event.app, event.output, event.start_us, event.label, direction
         if others.get(key):
             repeated[event.id] = others[key].pop()
     return repeated

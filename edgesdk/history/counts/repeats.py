@@ -7,10 +7,17 @@ direction instead. A count without a partner stands. Times are UTC microseconds.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import combinations, permutations
+from typing import TypeVar
 
-from edgesdk.history.counts.logs import CounterLog, ObjectValues, TimeSpan, united_spans
+from edgesdk.history.counts.logs import (
+    CounterLog,
+    ObjectAttribute,
+    ObjectValues,
+    TimeSpan,
+    united_spans,
+)
 
 _MIN_OVERLAP_US = 1_000_000  # at a handover, both nodes may analyse a few frames
 _SAME_TIME_US = 1_000_000
@@ -18,6 +25,7 @@ _CLOCK_ERROR_US = 10_000_000  # a node whose clock is further off reports that
 # A node that opens a camera takes the objects that are in a zone already for new ones.
 _OPENING_US = 2_000_000
 
+_Item = TypeVar("_Item", ObjectValues, ObjectAttribute)
 Repeats = dict[str, dict[int, set[str]]]
 """By source and index in its ``counted``, the other sources that have counted that object."""
 
@@ -55,21 +63,27 @@ def combined(logs: Mapping[str, CounterLog]) -> CounterLog:
         sorted(counted),
         united_spans(span for log in logs.values() for span in log.analysed),
         united_spans(span for log in logs.values() for span in log.unreliable),
-        _combined_values(logs),
+        _once(logs, lambda log: log.values, lambda item: item.direction),
+        _once(logs, lambda log: log.attributes, lambda item: f"{item.direction} {item.name}"),
     )
 
 
-def _combined_values(logs: Mapping[str, CounterLog]) -> list[ObjectValues]:
-    """Pairs the values like crossings, and apart from the counts: a stay ends after its entry."""
-    as_crossings = {
-        source: CounterLog("line", [item[:3] for item in log.values], log.analysed, [])
-        for source, log in logs.items()
-    }
-    repeats = find_repeats(as_crossings)
-    values = []
+def _once(
+    logs: Mapping[str, CounterLog],
+    items_of: Callable[[CounterLog], list[_Item]],
+    subject_of: Callable[[_Item], str],
+) -> list[_Item]:
+    """Pairs the items with equal subjects like crossings, and apart from the counts: a stay ends
+    after its entry."""
+    as_crossings = {}
     for source, log in logs.items():
-        values += [item for index, item in enumerate(log.values) if index not in repeats[source]]
-    return values
+        counted = [(item.time_us, "", subject_of(item)) for item in items_of(log)]
+        as_crossings[source] = CounterLog("line", counted, log.analysed, [])
+    repeats = find_repeats(as_crossings)
+    items = []
+    for source, log in logs.items():
+        items += [item for index, item in enumerate(items_of(log)) if index not in repeats[source]]
+    return items
 
 
 def _present_at_opening(log: CounterLog, other: CounterLog) -> Iterator[int]:

@@ -12,7 +12,13 @@ import numpy as np
 
 from edgesdk.errors import UsageError
 from edgesdk.graph.place import did_you_mean
-from edgesdk.history.counts.distributions import Distribution, Origins, step_values
+from edgesdk.history.counts.distributions import (
+    AttributeCounts,
+    Distribution,
+    Origins,
+    step_attributes,
+    step_values,
+)
 from edgesdk.history.counts.logs import DIRECTIONS, SECOND_US, TOLERATED_GAP_S, CountMark
 from edgesdk.history.counts.node_counts import NodeCounter, NodeCounts, overlaps
 from edgesdk.history.counts.origins import TIME_COLUMNS, HeldCounter, MergedCounter, merged_counters
@@ -28,12 +34,12 @@ if TYPE_CHECKING:
 class CountFigures(msgspec.Struct, kw_only=True):
     """Holds the counts of one period, in all and by class.
 
-    ``in`` and ``out`` are null if nothing is known, and ``out`` is null for a zone. *marks* is
-    empty if the counts are complete and reliable. Only recomputed counts have *recorded_on*: the
+    ``in`` and ``out`` are null if nothing is known, and ``out`` is null except for a line. *marks*
+    is empty if the counts are complete and reliable. Only recomputed counts have *recorded_on*: the
     other nodes with recordings of the period.
 
-    Only ``periods`` and ``total`` have *origins*, *speeds* and *stays*, which are by class, and
-    only if something of that kind was measured in the report's time.
+    Only ``periods`` and ``total`` have *origins*, *speeds*, *stays* and *attributes*, which are by
+    class, and only if something of that kind was measured in the report's time.
     """
 
     came_in: int | None = msgspec.field(name="in")
@@ -46,6 +52,7 @@ class CountFigures(msgspec.Struct, kw_only=True):
     origins: dict[str, Origins] | msgspec.UnsetType = msgspec.UNSET
     speeds: dict[str, Distribution] | msgspec.UnsetType = msgspec.UNSET
     stays: dict[str, Distribution] | msgspec.UnsetType = msgspec.UNSET
+    attributes: dict[str, AttributeCounts] | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def status(self) -> list[str]:
@@ -54,7 +61,7 @@ class CountFigures(msgspec.Struct, kw_only=True):
 
 
 class CounterReport(msgspec.Struct, kw_only=True):
-    """Holds the figures of one line or zone. *node* is empty for a shared camera.
+    """Holds the figures of a line, a zone or own events. *node* is empty for a shared camera.
 
     *periods* has one item per period of the report, and *total* their sum. *previous* and
     *previous_total* are of the same times a week earlier. *since* is when the camera was set up,
@@ -296,14 +303,17 @@ def _add_values(figures: Sequence[CountFigures], merged: MergedCounter, unit: Sp
     is_line = merged.parts[0].kind == "line"
     counts = [one.classes for one in figures]
     origins, distributions = step_values(merged.values, counts, unit if is_line else None)
+    attributes = step_attributes(merged.values, counts)
     for index, one in enumerate(figures):
         if one.came_in is None:
             continue
+        if attributes[index]:
+            one.attributes = attributes[index]
         if origins and origins[index]:
             one.origins = origins[index]
         if distributions and is_line:
             one.speeds = distributions[index]
-        elif distributions:
+        elif distributions and merged.parts[0].kind == "zone":
             one.stays = distributions[index]
 
 

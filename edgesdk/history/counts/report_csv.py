@@ -20,7 +20,7 @@ _Cells = dict[str, object]  # by column
 
 def report_csv(report: CountReport, *, of_places: bool = False) -> Iterator[bytes]:
     """Yields the file in chunks. It has a row for every period, counter and class. Columns for
-    origins, speeds and stays follow the counts if the report has any."""
+    origins, speeds, stays and attributes follow the counts if the report has any."""
     if of_places:
         return places_csv(report.places, report.periods)
 
@@ -72,7 +72,21 @@ def _value_columns(report: CountReport) -> list[str]:
         if distributions:
             widest = max(distributions, key=lambda values: len(values.histogram))
             columns += _distribution_cells(name, unit, widest)
+
+    attributes = {
+        (name, value)
+        for total in totals
+        for by_name in (total.attributes or {}).values()
+        for name, values in by_name.items()
+        for value in values
+    }
+    for name, value in sorted(attributes):
+        columns += [_attribute_column(name, value, way) for way in DIRECTIONS]
     return columns
+
+
+def _attribute_column(name: str, value: str, direction: str) -> str:
+    return f"{direction} with {name}={value}" if value else f"{direction} without {name}"
 
 
 def _origin_column(line: str, direction: str) -> str:
@@ -84,6 +98,11 @@ def _value_cells(figures: CountFigures, label: str, speed_unit: str) -> _Cells:
     for line, counts in (figures.origins or {}).get(label, {}).items():
         for direction, count in zip(DIRECTIONS, counts, strict=True):
             cells[_origin_column(line, direction)] = count
+    for name, values in (figures.attributes or {}).get(label, {}).items():
+        for value, counts in values.items():
+            for direction, count in zip(DIRECTIONS, counts, strict=True):
+                if direction == "in" or figures.went_out is not None:
+                    cells[_attribute_column(name, value, direction)] = count
     if figures.speeds and label in figures.speeds:
         cells |= _distribution_cells("speed", speed_unit, figures.speeds[label])
     if figures.stays and label in figures.stays:

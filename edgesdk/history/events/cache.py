@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import time
 import zlib
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -25,7 +26,14 @@ from edgesdk.history.events.cache_parts import framed, read_part
 from edgesdk.history.events.heat import heat_of, joined_heat
 from edgesdk.history.events.levels import joined_levels, zone_levels
 from edgesdk.history.events.result_columns import ask_reader, columns_of, decode_lines
-from edgesdk.history.events.summary import EventSummary, ResultColumns, highest, joined, summarise
+from edgesdk.history.events.summary import (
+    EventSummary,
+    ResultColumns,
+    attribute_texts,
+    highest,
+    joined,
+    summarise,
+)
 from edgesdk.history.store.hour_files import EVENTS_SUFFIX, EVENTS_TAG, is_cache_file
 from edgesdk.history.store.hour_folders import results_of, until_changed
 from edgesdk.support.files import write_atomically
@@ -35,6 +43,7 @@ OUTLINE_PEAK_US = 300_000_000
 """The resolution of the object counts in a header."""
 
 _TAG = EVENTS_TAG + b"4\n"
+_MAX_OFFERED_ATTRIBUTES = 200  # of an hour; every number plate may be one
 _CHUNK_BYTES = 2 << 20  # a chunk holds the GIL for milliseconds only
 _MAX_ERROR_LENGTH = 500
 _UNREADABLE = OSError, ValueError, msgspec.DecodeError
@@ -52,6 +61,11 @@ class ResultFiles(NamedTuple):
     packed: tuple[tuple[str, int, int], ...] = ()
     lines: int = 0
 
+    @property
+    def camera(self) -> str:
+        _root, camera, _day, _hour = self.folder.rsplit("/", 3)
+        return camera
+
     def path(self, suffix: str) -> str:
         return f"{self.folder}/{self.app}{suffix}"
 
@@ -63,7 +77,7 @@ class CacheHeader(msgspec.Struct, frozen=True):
     *last_line* and has the CRC-32 *check*. *outline* has only the tracks that may continue in
     another hour, and coarse peaks. *error* is why the results could not be read. *counts* has
     those of each line and zone. A cache with *only_heat* was made for a heat map, and is missing
-    for all other purposes.
+    for all other purposes. *outputs* and *attributes* are choices for those filters.
     """
 
     packed: tuple[tuple[str, int, int], ...] = ()
@@ -79,6 +93,9 @@ class CacheHeader(msgspec.Struct, frozen=True):
     counts: dict[str, SlotCounts] = {}
     top_speed: float = 0.0
     only_heat: bool = False
+    own_events: int = 0
+    outputs: frozenset[str] = frozenset()
+    attributes: frozenset[str] = frozenset()
 
 
 class CachedEvents(NamedTuple):
@@ -259,14 +276,18 @@ def _with_new_lines(cached: CachedEvents, files: ResultFiles) -> CachedEvents:
 
 def _with_updated_header(cached: CachedEvents) -> CachedEvents:
     header, summary, logs, heat = cached
-    crossings = sum(event.crossing for event in summary.events)
+    kinds = Counter(event.kind for event in summary.events)
+    attributes = Counter(text for event in summary.events for text in attribute_texts(event))
     peaks = highest(summary.peaks, OUTLINE_PEAK_US)
     header = replace(
         header,
         labels=frozenset(event.label for event in summary.events),
         zones=frozenset(zone for event in summary.events for zone in event.zones),
-        crossings=crossings,
-        tracks=len(summary.events) - crossings,
+        crossings=kinds["crossing"],
+        tracks=kinds["track"],
+        own_events=kinds["event"],
+        outputs=frozenset(event.outputs[0] for event in summary.events if event.crossing),
+        attributes=frozenset(text for text, _ in attributes.most_common(_MAX_OFFERED_ATTRIBUTES)),
         outline=replace(summary, events=summary.open_tracks(), peaks=peaks, levels={}),
         counts={output: in_slots(log) for output, log in logs.items()},
         top_speed=max((event.speed or 0.0 for event in summary.events), default=0.0),

@@ -21,7 +21,7 @@ class CrossingTracks:
 
     def track_of(self, event: StoredEvent) -> StoredEvent | None:
         """Returns None unless *event* is a crossing that exactly one track can have made."""
-        if not event.crossing:
+        if event.kind != "crossing":
             return None
 
         hidden_us = 0 if event.box else HIDDEN_US  # without a box, its track was out of view

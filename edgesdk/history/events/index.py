@@ -16,12 +16,11 @@ from contextlib import suppress
 from functools import cache, partial
 from io import BytesIO
 from itertools import islice
-from typing import Annotated, Literal, NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
 from edgesdk.errors import HistoryError
+from edgesdk.graph.counting.attributes import MAX_DELAY_NS
 from edgesdk.history.counts.logs import HOUR_US, CounterLog
 from edgesdk.history.events.cache import (
     OUTLINE_PEAK_US,
@@ -39,25 +38,27 @@ from edgesdk.history.events.cache import (
     updated,
 )
 from edgesdk.history.events.crossing_tracks import CrossingTracks
+from edgesdk.history.events.listing import (
+    LATEST_US,
+    EventMatch,
+    EventQuery,
+    EventRow,
+    FilterChoices,
+    FoundEvents,
+    newest_rows,
+)
 from edgesdk.history.events.memory import Memory
 from edgesdk.history.events.recent_results import events_since, may_mention, newest_us
 from edgesdk.history.events.summary import (
     HIDDEN_US,
-    Box,
     EventSummary,
-    Measured,
     StoredEvent,
     longest_stays,
+    with_attributions,
 )
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.hour_files import EVENTS_SUFFIX
 from edgesdk.support.time_units import MICROSECOND
-
-LATEST_US = 1 << 52
-MAX_EVENTS = 5000
-"""The largest page."""
-MAX_NAMES = 1000
-"""The longest list of classes or zones."""
 
 # A search that takes longer returns what it has, and where to continue.
 _SEARCH_SECONDS = 2.0
@@ -75,107 +76,9 @@ _BATCH_FILES = 128
 _MAX_OVERVIEWS = 10_000
 _MAX_HEADERS = 4 * _BATCH_FILES
 _MAX_UNSAVED_BYTES = 16 << 20
-_MAX_TEXT_LENGTH = 1000
-_MAX_OUTPUT_LENGTH = 200  # leaves room for the other parts of an event's id
 
-_Text = Annotated[str, msgspec.Meta(max_length=_MAX_TEXT_LENGTH)]
-_Time = Annotated[int, msgspec.Meta(ge=0, le=LATEST_US)]
-Position = tuple[_Time, _Text]
-"""The start time and id of an event. Events are listed in descending order of these."""
 _Hours = Mapping[int, list[str]]
 """The cameras' folders by the start of their hour in UTC microseconds, newest first."""
-_Match = tuple[ResultFiles, StoredEvent]
-
-
-class EventQuery(msgspec.Struct, frozen=True, kw_only=True):
-    """Selects events that begin from *start_us* up to *end_us*, and are listed after *before*.
-
-    *faster_than* is in metres per second. *longer_than* is in seconds, in *zone* or in any.
-    """
-
-    camera: _Text = ""
-    label: _Text = ""
-    zone: _Text = ""
-    place: _Text = ""
-    identity: _Text = ""
-    kind: Literal["", "track", "crossing"] = ""
-    start_us: _Time = 0
-    end_us: _Time = LATEST_US
-    before: Position = (LATEST_US, "")
-    limit: Annotated[int, msgspec.Meta(ge=1, le=MAX_EVENTS)] = 50
-    faster_than: Measured | None = None
-    longer_than: Measured | None = None
-
-    def selects(self, event: StoredEvent) -> bool:
-        """Returns whether *event* has the class, kind and start time that are sought. Its zones
-        and identity are final only once it is joined with other hours and applications."""
-        return (
-            self.start_us <= event.start_us < min(self.end_us, self.before[0] + 1)
-            and self.kind in ("", "crossing" if event.crossing else "track")
-            and (not self.label or event.label.casefold() == self.label.casefold())
-        )
-
-    def is_exceeded_by(self, event: EventRow) -> bool:
-        """Returns whether *event* has the speed and the stay that are sought."""
-        if self.faster_than is not None and (event.speed or 0) <= self.faster_than:
-            return False
-        stays = (seconds for zone, seconds in event.stays.items() if self.zone in ("", zone))
-        return self.longer_than is None or max(stays, default=0) > self.longer_than
-
-
-class EventRow(msgspec.Struct, kw_only=True):
-    """Describes a track or a line crossing. Times are UTC microseconds.
-
-    *best_us*, *score* and *box* (fractions of the frame) are of its best frame. *output* names the
-    line of a crossing, and *zones* the outputs whose polygons a track entered. *video* is
-    ``recorded``, ``none``, or ``private`` if the camera's ``frames`` setting keeps it from the
-    requesting node. *is_wrong* says that its track is marked as wrong, or as *correct_label*.
-    *place* is its camera's current one. Events with the same *identity*, unless that is empty,
-    possibly show the same person. A crossing may have an *origin*, and a *speed* in metres per
-    second. *stays* has the seconds of a track's longest stay in each zone.
-    """
-
-    id: _Text
-    node: _Text
-    camera: _Text
-    title: _Text = ""
-    app: _Text
-    output: _Text
-    kind: Literal["track", "crossing"]
-    label: _Text
-    track: int
-    direction: _Text
-    start_us: _Time
-    end_us: _Time
-    best_us: _Time
-    score: float
-    box: Box | None
-    zones: Annotated[list[_Text], msgspec.Meta(max_length=MAX_NAMES)] = []
-    video: Literal["recorded", "none", "private"] = "none"
-    is_wrong: bool = False
-    correct_label: _Text = ""
-    place: _Text = ""
-    identity: _Text = ""
-    origin: _Text | None = None
-    speed: Measured | None = None
-    stays: dict[str, Measured] = {}
-
-    @property
-    def position(self) -> Position:
-        return self.start_us, self.id
-
-
-class FoundEvents(NamedTuple):
-    """Holds a page. The search continues after *next*, which is None at the end.
-
-    *labels* and *zones* are those in the hours that were searched; *notes* name unreadable files.
-    """
-
-    events: list[EventRow]
-    next: Position | None
-    labels: set[str]
-    zones: set[str]
-    notes: list[str]
 
 
 class EventIndex:
@@ -205,13 +108,13 @@ class EventIndex:
         if recent_page := self._recent_page(query, hours, node, lacks_label):
             return recent_page
 
-        page = FoundEvents([], None, set(), set(), [])
+        page = FoundEvents([], None, FilterChoices(), [])
         oldest_us = min(hours, default=0)
         for hour_us in hours:
             headers = self._headers_of_hour(hours, hour_us, lacks_label)
             _add_names(page, headers.values())
             matches = self._matches_of_hour(query, hour_us, headers)
-            page.events.extend(_newest(node, matches, query))
+            page.events.extend(newest_rows(node, matches, query))
             if len(page.events) > query.limit:
                 return _cut_to_limit(page, query.limit)
 
@@ -226,7 +129,7 @@ class EventIndex:
     ) -> list[EventRow]:
         """Returns all events of *query* that begin in one hour's *folder*, newest first."""
         headers = {files: self._overview(files) for files in result_files(folder)}
-        return _newest(node, self._matches_of_hour(query, hour_us, headers), query)
+        return newest_rows(node, self._matches_of_hour(query, hour_us, headers), query)
 
     def tracks_at(
         self, camera: str, app: str, track: int, utc_us: int
@@ -265,7 +168,7 @@ class EventIndex:
 
     def _matches_of_hour(
         self, query: EventQuery, hour_us: int, headers: Mapping[ResultFiles, CacheHeader]
-    ) -> Iterator[_Match]:
+    ) -> Iterator[EventMatch]:
         # A track has the zones of all applications on its camera.
         folders_with_zone = {
             files.folder for files, header in headers.items() if query.zone in header.zones
@@ -293,7 +196,7 @@ class EventIndex:
                 if summary.peaks and step_us < OUTLINE_PEAK_US:
                     summary = self._cached_events(files).summary
                 peaks = [peak for peak in summary.peaks if start_us <= peak[0] < end_us]
-                peaks_by_camera.setdefault(_camera(files), []).extend(peaks)
+                peaks_by_camera.setdefault(files.camera, []).extend(peaks)
         return peaks_by_camera, True
 
     def _recent_page(
@@ -314,7 +217,7 @@ class EventIndex:
         unread_bytes: dict[ResultFiles, int] = {}
         for folder in hours[newest_hour_us]:
             for files in _files_in([folder, _other_hour(folder, previous_hour_us)]):
-                pipelines.setdefault((_camera(files), files.app), []).append(files)
+                pipelines.setdefault((files.camera, files.app), []).append(files)
                 header = self._stored_header(files) or CacheHeader()
                 headers.append(header)
                 unread_bytes[files] = files.lines - header.read
@@ -325,14 +228,13 @@ class EventIndex:
 
         # Cameras that have stopped before the newest hour may still have the latest events.
         for files in _files_in(hours.get(previous_hour_us, ())):
-            pipelines.setdefault((_camera(files), files.app), [files])
+            pipelines.setdefault((files.camera, files.app), [files])
 
         is_slow = max(unread_bytes.values()) > _INLINE_BYTES
         page = _page_of_latest(query, node, list(pipelines.values()), previous_hour_us, is_slow)
         if page is not None:
             for header in headers:
-                page.labels.update(header.labels)
-                page.zones.update(header.zones)
+                page.choices.add_header(header)
         return page
 
     def _lacks_label(self, label: str, files: ResultFiles) -> bool:
@@ -389,9 +291,11 @@ class EventIndex:
 
         outline_at = cache(partial(self._outline, files))
         tracks = CrossingTracks(summary.events)
-        for event in summary.events:
-            if not query.selects(event):
-                continue
+        events = [event for event in summary.events if query.selects(event)]
+        unsettled_us = hour_us + HOUR_US - MAX_DELAY_NS // MICROSECOND
+        if any(event.crossing and event.start_us >= unsettled_us for event in events):
+            events = with_attributions(events, outline_at(hour_us + HOUR_US).late)
+        for event in events:
             if track := tracks.track_of(event):
                 whole_track = _with_continuations(track, header.outline, hour_us, outline_at)
                 yield replace(event, identity=whole_track.identity)
@@ -465,7 +369,7 @@ class EventIndex:
         return cached
 
     def _events_in_memory(self, files: ResultFiles) -> CachedEvents | None:
-        folder, cached = self._growing.get((_camera(files), files.app), ("", CachedEvents()))
+        folder, cached = self._growing.get((files.camera, files.app), ("", CachedEvents()))
         if folder == files.folder and applies_to(cached.header, files):
             return cached
         data = self._unsaved.get((files.folder, files.app))
@@ -495,11 +399,11 @@ class EventIndex:
     def _keep(self, files: ResultFiles, cached: CachedEvents, *, save: bool) -> None:
         self._remember(files, cached.header)
         is_saved = False
-        if save and self._may_save and self._may_save(_camera(files), files.path(EVENTS_SUFFIX)):
+        if save and self._may_save and self._may_save(files.camera, files.path(EVENTS_SUFFIX)):
             with suppress(OSError):  # on a full or read-only disk, memory is the only cache
                 is_saved = save_cache(files, cached)
 
-        pipeline = _camera(files), files.app
+        pipeline = files.camera, files.app
         newest_folder, _ = self._growing.get(pipeline, ("", None))
         is_growing = files.lines > 0 and files.folder >= newest_folder
         if is_growing:
@@ -534,19 +438,18 @@ def _page_of_latest(
         if since_us - HIDDEN_US < earliest_us:
             return None
 
-        page = FoundEvents([], (since_us, ""), set(), set(), [])
-        matches: list[_Match] = []
+        page = FoundEvents([], (since_us, ""), FilterChoices(), [])
+        matches: list[EventMatch] = []
         for pipeline_hours in pipelines:
             events = events_since(pipeline_hours, since_us)
             if events is None:
                 return None
             for event in events:
-                page.labels.add(event.label)
-                page.zones.update(event.zones)
+                page.choices.add_event(event)
                 if query.selects(event):
                     matches.append((pipeline_hours[0], event))
 
-        page.events.extend(_newest(node, matches, query))
+        page.events.extend(newest_rows(node, matches, query))
         if len(page.events) > query.limit:
             return _cut_to_limit(page, query.limit)
         if page.events and accepts_short_page:
@@ -556,8 +459,7 @@ def _page_of_latest(
 
 def _add_names(page: FoundEvents, headers: Iterable[CacheHeader]) -> None:
     for header in headers:
-        page.labels.update(header.labels)
-        page.zones.update(header.zones)
+        page.choices.add_header(header)
         if header.error:
             page.notes.append(header.error)
 
@@ -569,8 +471,8 @@ def _cut_to_limit(page: FoundEvents, limit: int) -> FoundEvents:
 
 def _may_match(header: CacheHeader, query: EventQuery) -> bool:
     """Returns whether the hour has any event of the query's kind, speed and class."""
-    counts = {"track": header.tracks, "crossing": header.crossings}
-    if not counts.get(query.kind, sum(counts.values())):
+    counts = {"track": header.tracks, "crossing": header.crossings, "event": header.own_events}
+    if not counts.get(query.sought_kind, sum(counts.values())):
         return False
     if query.faster_than is not None and header.top_speed <= query.faster_than:
         return False
@@ -609,7 +511,7 @@ def _with_continuations(
     hour_us: int,
     outline_at: Callable[[int], EventSummary],
 ) -> StoredEvent:
-    """Returns *event* with the end, zones, stays and identity that its track has in later hours."""
+    """Returns *event* with the end and the values that its track has in later hours."""
     part = event
     while part in outline.events:
         hour_us += HOUR_US
@@ -624,60 +526,5 @@ def _with_continuations(
         identity = part.identity or event.identity
         stays = longest_stays(event.stays, part.stays)
         event = replace(event, end_us=part.end_us, zones=zones, identity=identity, stays=stays)
+        event = replace(event, attributes=part.attributes | event.attributes)
     return event
-
-
-def _newest(node: str, matches: Iterable[_Match], query: EventQuery) -> list[EventRow]:
-    """Returns the *matches* with the query's zone, identity and values after the previous page,
-    in order and each once."""
-    rows_by_key: dict[tuple[object, ...], EventRow] = {}
-    for files, event in matches:
-        # Applications that share a tracker report the same track. Without a box, an equal id in
-        # another zone may be that of another tracker.
-        lines = event.outputs if event.crossing else None
-        key = _camera(files), lines, event.track, event.start_us, event.box or event.zones
-        row = rows_by_key.setdefault(key, _row(node, files, event))
-        row.zones = bounded_names([*row.zones, *event.zones])
-        row.identity = row.identity or event.identity[:_MAX_TEXT_LENGTH]
-        row.stays = longest_stays(row.stays, event.stays)
-
-    rows = []
-    for row in rows_by_key.values():
-        has_zone = not query.zone or query.zone in row.zones
-        is_sought = has_zone and query.identity in ("", row.identity) and query.is_exceeded_by(row)
-        if row.position < query.before and is_sought:
-            rows.append(row)
-    return sorted(rows, key=lambda row: row.position, reverse=True)
-
-
-def bounded_names(names: Iterable[str]) -> list[str]:
-    """Returns *names* in order and each once, within the limits of a reply."""
-    return sorted({name[:_MAX_TEXT_LENGTH] for name in names if name})[:MAX_NAMES]
-
-
-def _camera(files: ResultFiles) -> str:
-    _root, camera, _day, _hour = files.folder.rsplit("/", 3)
-    return camera
-
-
-def _row(node: str, files: ResultFiles, event: StoredEvent) -> EventRow:
-    camera = _camera(files)
-    output = event.outputs[0][:_MAX_OUTPUT_LENGTH]
-    return EventRow(
-        id=f"{node}/{camera}/{files.app}/{output}/{event.track}/{event.start_us}",
-        node=node,
-        camera=camera,
-        app=files.app,
-        output=output,
-        kind="crossing" if event.crossing else "track",
-        label=event.label[:_MAX_TEXT_LENGTH],
-        track=event.track,
-        direction=event.direction,
-        start_us=event.start_us,
-        end_us=event.end_us,
-        best_us=event.best_us,
-        score=event.score,
-        box=event.box,
-        origin=(event.origin or "")[:_MAX_TEXT_LENGTH] or None,
-        speed=event.speed,
-    )

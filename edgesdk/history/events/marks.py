@@ -26,7 +26,8 @@ from edgesdk.history.video.overlay import results_between
 from edgesdk.support.time_units import MICROSECOND, MILLISECOND, SECOND
 
 if TYPE_CHECKING:
-    from edgesdk.history.events.index import EventIndex, EventRow
+    from edgesdk.history.events.index import EventIndex
+    from edgesdk.history.events.listing import EventRow
 
 _MAX_FRAMES = 8
 _EXCERPT_NS = 15 * SECOND  # a long track is read in one excerpt per frame
@@ -106,7 +107,8 @@ def show_marks(archive: Archive, index: EventIndex, events: Sequence[EventRow]) 
         marked_tracks = {event_id.partition("/")[0] for event_id in marks}
 
         for event in events:
-            if event.camera == camera and event.box and str(event.track) in marked_tracks:
+            has_track = event.box and event.kind != "event"
+            if event.camera == camera and has_track and str(event.track) in marked_tracks:
                 event_id, track = _find_track(index, event)
                 if track is not None and event_id in marks:
                     event.is_wrong = True

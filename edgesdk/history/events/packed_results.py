@@ -13,9 +13,13 @@ import msgspec
 import numpy as np
 
 from edgesdk.errors import HistoryError, OutOfMemory
+from edgesdk.graph.counting.attributes import SETTLED
+from edgesdk.graph.events import ATTRIBUTES
 from edgesdk.graph.operators import kinds_counting
+from edgesdk.history.events.attributes import attributions_in
 from edgesdk.history.events.result_columns import (
     FRAME_FIELD_COUNT,
+    HAS_ATTRIBUTES,
     OUTPUT_DECODER,
     ZONE_KINDS,
     ResultLine,
@@ -23,15 +27,30 @@ from edgesdk.history.events.result_columns import (
     Totals,
     columns_of,
     crossing_mentions,
+    event_mentions,
     with_visits,
     zone_reports,
 )
-from edgesdk.history.events.summary import Column, CounterKind, Mention, ResultColumns, Sightings
+from edgesdk.history.events.summary import (
+    Attribution,
+    Column,
+    CounterKind,
+    Mention,
+    ResultColumns,
+    Sightings,
+)
 from edgesdk.history.events.zones import TrackerOutputs, ZoneReport
 from edgesdk.history.sql import result_sql
 from edgesdk.history.sql.result_sql import OTHER_FIELDS, column_names, connect, read_metadata
 from edgesdk.history.store import column_types
-from edgesdk.history.store.column_types import BUILT_IN, ColumnType, ListType, StructType, sql_name
+from edgesdk.history.store.column_types import (
+    BUILT_IN,
+    ColumnType,
+    ListType,
+    StructType,
+    sql_name,
+    sql_text,
+)
 
 _FRAME_COLUMNS = ("incarnation", "sequence", "width", "height")
 _FRAME_SQL = ("epoch_us(time)", *(f"coalesce({name}, 0)" for name in _FRAME_COLUMNS))
@@ -41,7 +60,11 @@ _KIND_OF_FIELDS = {
     frozenset({"now", "total"}): "zone_count",
     frozenset({"tracks", "now", "mean", "max"}): "dwell",
 }
-_IDENTIFIED = StructType({"items": ListType(StructType({"identity": "VARCHAR"}, ""))}, "")
+# The last fields of Sightings, with the type of an output that has each.
+_TEXT_COLUMNS = {
+    field: StructType({"items": ListType(StructType({field: stored_type}, ""))}, "")
+    for field, stored_type in (("identity", "VARCHAR"), (ATTRIBUTES, column_types.JSON))
+}
 _TRACKERS = msgspec.json.Decoder(list[TrackerOutputs])
 
 
@@ -81,7 +104,8 @@ class PackedResults:
         self._detections = self._columns_of_kinds(["detections"])
         self._counts = self._columns_of_kinds(kinds_counting("tracks"))
         self._lines = self._columns_of_kinds(kinds_counting("line"))
-        regular = {*self._detections, *self._counts, *self._lines}
+        self._events = self._columns_of_kinds(kinds_counting("events"))
+        regular = {*self._detections, *self._counts, *self._lines, *self._events}
         # Outputs that have those shapes in some records only.
         self._irregular = [
             name
@@ -111,6 +135,10 @@ class PackedResults:
         """Yields the results from *start_ns* up to *end_ns*. Slower than :meth:`columns`."""
         names = [*self._detections, *self._counts, *self._lines, *self._irregular]
         values = {name: f"to_json({sql_name(name)})" for name in names} | self._zones
+        for name in self._events:  # with their kind
+            values[name] = column_types.converted(
+                sql_name(name), self._types[name], column_types.JSON
+            )
         selected = ["epoch_us(time)", *_FRAME_COLUMNS, "state", "reason", self._trackers]
         selected += [self._is_unreliable, *values.values()]
         span = f"WHERE epoch_us(time) >= {start_ns // 1000} AND epoch_us(time) * 1000 < {end_ns}"
@@ -152,8 +180,8 @@ class PackedResults:
         tracks = {self._names[name]: self._sightings(name, frame_of) for name in self._detections}
         mentions = self._mentions(frame_of)
         totals, unreliable_frames = self._counters(row_of_frame)
-        reports = self._reports(frame_of)
-        return with_visits((*table, tracks, lines, mentions, totals, unreliable_frames, reports))
+        counters = mentions, totals, unreliable_frames, self._reports(frame_of)
+        return with_visits((*table, tracks, lines, *counters, self._attributions()))
 
     def track_columns(self) -> ResultColumns:
         """Returns only the frames and tracks of :meth:`columns`, in a tenth of its time."""
@@ -175,7 +203,7 @@ class PackedResults:
             if isinstance(column_type, StructType) and column_type.kind:
                 # A counter always has this number, which spares DuckDB reading its lists.
                 value += next(
-                    (f'."{key}"' for key in ("in", "now") if key in column_type.fields), ""
+                    (f'."{key}"' for key in ("in", "now", "total") if key in column_type.fields), ""
                 )
             tests.append(f"{value} IS NOT NULL")
         return " OR ".join(tests)
@@ -203,6 +231,8 @@ class PackedResults:
         totals: dict[tuple[str, CounterKind], str] = {}
         for name in self._lines:
             totals[name, "line"] = f'{sql_name(name)}."in" + {sql_name(name)}."out"'
+        for name in self._events:
+            totals[name, "events"] = f"{sql_name(name)}.total"
         for name in self._zones:
             zone_type = _zone_type(self._types[name])
             if zone_type is not None and "total" in zone_type.fields:
@@ -222,16 +252,30 @@ class PackedResults:
             for row, track in zip(rows, tracks, strict=True):
                 mentions.append(Mention(int(frame_of[row]), self._names[name], int(track), False))
 
-        for name in self._lines:
+        readers = [(name, "crossed", crossing_mentions) for name in self._lines]
+        readers += [(name, "events", event_mentions) for name in self._events]
+        for name, field, mentions_of in readers:
             column = sql_name(name)
             selected = self._select(
-                f"file_row_number, to_json({column})", f"WHERE len({column}.crossed) > 0"
+                f"file_row_number, to_json({column})", f"WHERE len({column}.{field}) > 0"
             )
             for row, data in selected.fetchall():
                 with suppress(msgspec.DecodeError):  # a custom operator's, with another shape
                     output = OUTPUT_DECODER.decode(data)
-                    mentions += crossing_mentions(int(frame_of[row]), self._names[name], output)
+                    mentions += mentions_of(int(frame_of[row]), self._names[name], output)
         return mentions
+
+    def _attributions(self) -> list[Attribution]:
+        attributions: list[Attribution] = []
+        for name in dict.fromkeys([*self._lines, *self._zones, *self._events]):
+            stored_type = column_types.sql_type(self._types[name])
+            if sql_name(ATTRIBUTES) not in stored_type and sql_name(SETTLED) not in stored_type:
+                continue
+            value = f"to_json({sql_name(name)})"
+            condition = f"WHERE regexp_matches({value}::VARCHAR, {sql_text(HAS_ATTRIBUTES)})"
+            for time_us, data in self._select(f"epoch_us(time), {value}", condition).fetchall():
+                attributions += attributions_in(time_us, self._names[name], data)
+        return attributions
 
     def _reports(self, frame_of: Column) -> list[ZoneReport]:
         reports: list[ZoneReport] = []
@@ -265,11 +309,13 @@ class PackedResults:
         columns = frame_of[rows], track, label_codes, score, boxes
         ordered_columns = [np.asarray(column).take(order, axis=0) for column in columns]
 
-        identities = None
-        if _includes(self._types[output], _IDENTIFIED):
-            selected = self._run(f"SELECT coalesce(item.identity, '') AS text FROM {tracked_items}")
-            identities = np.asarray(selected.fetchnumpy()["text"])[order]
-        return Sightings._make((*ordered_columns, list(codes), identities))
+        texts: list[Column | None] = []
+        for field, shape in _TEXT_COLUMNS.items():
+            texts.append(None)
+            if _includes(self._types[output], shape):
+                sql = f"SELECT coalesce(item.{field}::VARCHAR, '') AS text FROM {tracked_items}"
+                texts[-1] = np.asarray(self._run(sql).fetchnumpy()["text"])[order]
+        return Sightings._make((*ordered_columns, list(codes), *texts))
 
     def _columns_of_kinds(self, kinds: Sequence[str]) -> list[str]:
         """Returns the columns with the fields of one of the built-in *kinds*, and perhaps more."""

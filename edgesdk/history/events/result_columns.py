@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Annotated, Any, TypeVar
@@ -10,13 +11,17 @@ import msgspec
 import numpy as np
 
 from edgesdk.errors import HistoryError
-from edgesdk.graph.operators import kinds_counting
+from edgesdk.graph.events import FieldValue, valid_attributes
+from edgesdk.graph.operators import EVENT_COUNT, kinds_counting
+from edgesdk.history.events.attributes import attributions_in
 from edgesdk.history.events.summary import (
+    Attribution,
     Box,
     Column,
     CounterKind,
     Measured,
     Mention,
+    OwnEvent,
     ResultColumns,
     Sightings,
 )
@@ -33,6 +38,9 @@ _KEEP_HEAP = {"MALLOC_TOP_PAD_": str(16 << 20)}
 FRAME_FIELD_COUNT = 7  # the first fields of ResultColumns, which have one number per frame
 ZONE_KINDS = kinds_counting("zone")
 _COUNTED_ZONE = "zone_count"
+HAS_ATTRIBUTES = r'"attributes":\s*\{\s*"'
+"""Matches the JSON of a counter's result that has any."""
+_ATTRIBUTES = re.compile(HAS_ATTRIBUTES.encode())
 
 
 class StoredItem(msgspec.Struct, gc=False):
@@ -43,6 +51,7 @@ class StoredItem(msgspec.Struct, gc=False):
     label: str = ""
     track_id: _Number | None = None
     identity: Any = None  # a custom attribute of that name may have any type
+    attributes: Any = None  # likewise
 
 
 class _Crossing(msgspec.Struct, gc=False):
@@ -51,10 +60,19 @@ class _Crossing(msgspec.Struct, gc=False):
     direction: str
     origin: Any = msgspec.UNSET  # a custom field of either name may have any type
     speed: Any = None
+    attributes: Any = None
+
+
+class _Event(msgspec.Struct, gc=False):
+    label: str
+    tracks: tuple[_Number, ...]
+    fields: dict[str, FieldValue]
+    attributes: Any
+    boxes: tuple[Box, ...]
 
 
 class StoredOutput(msgspec.Struct, gc=False):
-    """Holds the fields of detections, ``count`` and ``line_count``; others have none of them.
+    """Holds the fields of detections and of the counters other than zones.
 
     In a packed file, an output that has changed its kind has null for the other kind's fields.
     """
@@ -65,6 +83,7 @@ class StoredOutput(msgspec.Struct, gc=False):
     total: _Number | None = None
     crossed: list[_Number] | None = None
     crossings: list[_Crossing] | None = None
+    events: Any = None  # a custom measurement may have a field of that name
     came_in: _Number | None = msgspec.field(default=None, name="in")
     went_out: _Number | None = msgspec.field(default=None, name="out")
 
@@ -158,12 +177,17 @@ class _ColumnBuilder:
         self._mentions: list[Mention] = []
         self._reports: list[ZoneReport] = []
         self._unreliable_frames: list[int] = []
+        self._attributions: list[Attribution] = []
 
     def add(self, result: ResultLine) -> None:
         frame = len(self._frames)
         object_count = 0
         sum_of_totals = 0
+        utc_us = result.captured.utc_ns // 1000
         for name, output in result.decoded_outputs():
+            if output.items is None and result.outputs and _ATTRIBUTES.search(result.outputs[name]):
+                self._attributions += attributions_in(utc_us, name, result.outputs[name])
+
             if output.items and output.items[0].box:  # detections
                 object_count = max(object_count, len(output.items))
                 tracked = [item for item in output.items if item.track_id is not None and item.box]
@@ -177,6 +201,9 @@ class _ColumnBuilder:
                 self._lines[name][frame] = in_and_out
                 self._totals[name, "line"][frame] = sum(in_and_out)
                 self._mentions += crossing_mentions(frame, name, output)
+            elif output.type == EVENT_COUNT:
+                self._totals[name, "events"][frame] = output.total or 0
+                self._mentions += event_mentions(frame, name, output)
             elif output.items is None and result.outputs:  # perhaps a zone
                 if output.type == _COUNTED_ZONE:
                     self._totals[name, "zone"][frame] = output.total or 0
@@ -184,7 +211,6 @@ class _ColumnBuilder:
 
         if result.counts_unreliable:
             self._unreliable_frames.append(frame)
-        utc_us = result.captured.utc_ns // 1000
         facts = result.incarnation, result.sequence, result.width, result.height
         self._frames.append((utc_us, *facts, object_count, sum_of_totals % (1 << 62)))
 
@@ -192,7 +218,7 @@ class _ColumnBuilder:
         table = np.array(self._frames, np.int64).reshape(-1, FRAME_FIELD_COUNT).T
         sightings = {name: _sightings(rows) for name, rows in self._tracks.items() if rows}
         counters = dict(self._lines), self._mentions, dict(self._totals), self._unreliable_frames
-        return with_visits((*table, sightings, *counters, self._reports))
+        return with_visits((*table, sightings, *counters, self._reports, self._attributions))
 
 
 def with_visits(fields: tuple[Any, ...]) -> ResultColumns:
@@ -209,7 +235,17 @@ def crossing_mentions(frame: int, name: str, output: StoredOutput) -> list[Menti
     for crossing in output.crossings:
         origin = "" if crossing.origin is None else _valid(crossing.origin, str)
         values = crossing.direction, crossing.label, origin, _valid(crossing.speed, Measured)
-        mentions.append(Mention(frame, name, crossing.track_id, True, *values))
+        attributes = valid_attributes(crossing.attributes)
+        mentions.append(Mention(frame, name, crossing.track_id, True, *values, attributes))
+    return mentions
+
+
+def event_mentions(frame: int, name: str, output: StoredOutput) -> list[Mention]:
+    mentions = []
+    for number, event in enumerate(_valid(output.events, list[_Event]) or ()):
+        own = OwnEvent(number, event.tracks, event.fields, event.boxes)
+        mention = Mention(frame, name, next(iter(event.tracks), 0), True, "in", event.label)
+        mentions.append(mention._replace(attributes=valid_attributes(event.attributes), own=own))
     return mentions
 
 
@@ -251,6 +287,7 @@ def zone_reports(
 def _sightings(rows: Sequence[tuple[int, StoredItem]]) -> Sightings:
     codes: dict[str, int] = {}
     identities = [item.identity if isinstance(item.identity, str) else "" for _, item in rows]
+    attributes = [item.attributes for _, item in rows]
     return Sightings(
         np.array([frame for frame, _ in rows]),
         np.array([item.track_id for _, item in rows]),
@@ -259,6 +296,7 @@ def _sightings(rows: Sequence[tuple[int, StoredItem]]) -> Sightings:
         np.array([item.box for _, item in rows]),
         list(codes),
         np.array(identities, object) if any(identities) else None,
+        np.fromiter(attributes, object, len(rows)) if any(attributes) else None,
     )
 
 

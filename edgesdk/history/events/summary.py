@@ -1,4 +1,4 @@
-"""Reduces an application's results on one camera to tracks and line crossings. Pure.
+"""Reduces an application's results on one camera to tracks, crossings and own events. Pure.
 
 A summary covers consecutive results, such as those of one hour. Summaries of adjacent periods are
 joined by the same rules that apply within one. Times are UTC microseconds, as in packed results.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 
@@ -15,6 +16,8 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
+
+from edgesdk.graph.events import FieldValue, valid_attributes
 
 if TYPE_CHECKING:
     from edgesdk.history.events.zones import ZoneReport
@@ -26,11 +29,13 @@ PEAK_US = 5_000_000
 # returns after both belongs to a new tracker, as after a reload.
 HIDDEN_US = 35_000_000
 HIDDEN_FRAMES = 3
+_ROUNDING_US = 1000
 _BEYOND_RESTART = -1  # in place of a frame count
 
 Box = tuple[float, float, float, float]
 Column = NDArray[Any]
-CounterKind = Literal["line", "zone"]
+CounterKind = Literal["line", "zone", "events"]
+EventKind = Literal["track", "crossing", "event"]
 Measured = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
 """A speed or a stay."""
 
@@ -40,6 +45,7 @@ class Sightings(NamedTuple):
 
     *frame* indexes :class:`ResultColumns`, *label* indexes *labels*, and *box* is ``[n, 4]`` in
     pixels. *identity* has texts, which are empty for an object that is not identified.
+    *attributes* has tables, or their JSON.
     """
 
     frame: Column
@@ -49,10 +55,40 @@ class Sightings(NamedTuple):
     box: Column
     labels: list[str]
     identity: Column | None = None
+    attributes: Column | None = None
+
+
+class OwnEvent(msgspec.Struct, frozen=True, array_like=True):
+    """Holds what only an application's own event has. *number* is its position in its result, and
+    *boxes* are those of its visible tracks, in pixels or in fractions of the frame."""
+
+    number: int
+    tracks: tuple[int, ...]
+    fields: dict[str, FieldValue]
+    boxes: tuple[Box, ...]
+
+
+class Attribution(msgspec.Struct, frozen=True, array_like=True):
+    """Holds the *attributes* that *output* has reported at *time_us* for the *tracks* of what it
+    counted at *counted_us*. *direction* is ``in`` unless that is a crossing."""
+
+    time_us: int
+    counted_us: int
+    output: str
+    tracks: tuple[int, ...]
+    label: str
+    direction: str
+    attributes: dict[str, str]
+
+    def concerns(self, start_us: int, end_us: int) -> bool:
+        """Returns whether an event of its tracks between these times may be what was counted. A
+        dropped frame's counts are in a later result."""
+        return start_us <= self.time_us and end_us >= self.counted_us - _ROUNDING_US
 
 
 class Mention(NamedTuple):
-    """Holds a track id that a counter reported as new, or as crossing its line.
+    """Holds a track id that a counter reported as new, as crossing its line, or as the first of an
+    application's *own* event. That has the id 0 if it has no track.
 
     The crossings of releases before 0.5 have no *direction* and no *label*, and those up to 0.10
     have None as their *origin*, which is otherwise empty for none.
@@ -66,6 +102,8 @@ class Mention(NamedTuple):
     label: str = ""
     origin: str | None = None
     speed: float | None = None
+    attributes: Mapping[str, str] = MappingProxyType({})
+    own: OwnEvent | None = None
 
 
 class ZoneVisits(NamedTuple):
@@ -87,8 +125,8 @@ class ResultColumns(NamedTuple):
 
     *objects* is the most detections in any output of a frame, and *counted* the sum of its
     counters' totals. *lines* has ``in`` and ``out`` of each line as ``[frames, 2]``. *totals* has
-    the total of each line and ``zone_count``, by its output and kind and then by frame; it is -1
-    where the frame lacks that counter.
+    the total of each line, ``zone_count`` and output of events, by its output and kind and then by
+    frame; it is -1 where the frame lacks that counter.
     """
 
     utc_us: Column
@@ -104,6 +142,7 @@ class ResultColumns(NamedTuple):
     totals: Mapping[tuple[str, CounterKind], Column] = MappingProxyType({})
     unreliable_frames: Sequence[int] = ()
     zones: Sequence[ZoneReport] = ()
+    attributions: Sequence[Attribution] = ()
     visits: Sequence[ZoneVisits] = ()
 
 
@@ -124,7 +163,7 @@ class FrameMark(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StoredEvent(msgspec.Struct, frozen=True, array_like=True):
-    """Describes a track or, with *crossing*, a line crossing.
+    """Describes a track or, with *crossing*, an instant: a line crossing or an *own* event.
 
     *outputs* are those that reported it. *best_us* is the frame with its highest *score*, and *box*
     its place there, in fractions of the frame. *votes* counts its frames by class. *before* and
@@ -151,6 +190,12 @@ class StoredEvent(msgspec.Struct, frozen=True, array_like=True):
     origin: str | None = None
     speed: float | None = None
     stays: dict[str, float] = {}
+    attributes: dict[str, str] = {}
+    own: OwnEvent | None = None
+
+    @property
+    def kind(self) -> EventKind:
+        return "event" if self.own else "crossing" if self.crossing else "track"
 
     @property
     def label(self) -> str:
@@ -175,7 +220,7 @@ class EventSummary(msgspec.Struct, frozen=True):
 
     *peaks* has time and count of the frame with the most objects in each :data:`PEAK_US`.
     *levels* has, by zone, the times at which the number of objects in it has changed, and that
-    number. Only a cache has it.
+    number. Only a cache has it. *late* has the attributes of what was counted before *first*.
     """
 
     frames: int = 0
@@ -185,6 +230,7 @@ class EventSummary(msgspec.Struct, frozen=True):
     events: list[StoredEvent] = []
     peaks: list[tuple[int, int]] = []
     levels: dict[str, list[tuple[int, int]]] = {}
+    late: list[Attribution] = []
 
     def is_continued_by(self, after: EventSummary) -> bool:
         """Returns whether tracks can last from this summary into the next."""
@@ -222,9 +268,35 @@ def summarise(results: ResultColumns) -> EventSummary:
         first=_frame_mark(results, 0),
         last=_frame_mark(results, -1),
         restarted=bool(runs[0] != runs[-1]),
-        events=events,
+        events=with_attributions(events, results.attributions),
         peaks=highest(peaks, PEAK_US),
+        late=[one for one in results.attributions if one.counted_us < results.utc_us[0]],
     )
+
+
+def with_attributions(
+    events: list[StoredEvent], attributions: Sequence[Attribution]
+) -> list[StoredEvent]:
+    """Returns *events* with the attributes that were reported for them."""
+    if not attributions:
+        return events
+    by_subject: dict[tuple[str, tuple[int, ...]], list[Attribution]] = {}
+    for attribution in attributions:
+        by_subject.setdefault((attribution.output, attribution.tracks), []).append(attribution)
+
+    completed = []
+    for event in events:
+        tracks = event.own.tracks if event.own else (event.track,)
+        end_us = event.end_us if event.crossing else event.end_us + HIDDEN_US
+        attributes = event.attributes
+        for output in event.outputs if tracks else ():
+            for attribution in by_subject.get((output, tracks), ()):
+                is_late = attribution.counted_us < attribution.time_us
+                if attribution.concerns(event.start_us, end_us) and (is_late or not event.crossing):
+                    attributes = attribution.attributes | attributes
+        is_same = attributes is event.attributes
+        completed.append(event if is_same else replace(event, attributes=attributes))
+    return completed
 
 
 def _frame_mark(results: ResultColumns, frame: int) -> FrameMark:
@@ -253,6 +325,9 @@ def _track_events(results: ResultColumns, runs: Column) -> list[StoredEvent]:
                 events[index] = replace(events[index], outputs=(*events[index].outputs, output))
             if identity := _last_identity(sightings, rows):
                 events[index] = replace(events[index], identity=identity)
+            if attributes := _last_attributes(sightings, rows):
+                attributes = attributes | events[index].attributes
+                events[index] = replace(events[index], attributes=attributes)
             event_of_row[rows] = index
         earlier_outputs.append((sightings, event_of_row))
     return events
@@ -262,6 +337,14 @@ def _last_identity(sightings: Sightings, rows: Column) -> str:
     if sightings.identity is None:
         return ""
     return str(next(filter(None, sightings.identity[rows[::-1]]), ""))
+
+
+def _last_attributes(sightings: Sightings, rows: Column) -> dict[str, str]:
+    last = None if sightings.attributes is None else sightings.attributes[rows[-1]]
+    if isinstance(last, str):
+        with suppress(msgspec.DecodeError):
+            last = msgspec.json.decode(last)
+    return valid_attributes(last)
 
 
 def _counter_events(results: ResultColumns, runs: Column) -> list[StoredEvent]:
@@ -343,13 +426,14 @@ def joined(early: EventSummary, late: EventSummary) -> EventSummary:
                 before = event.before + early.frames - shared_frames
             events.append(replace(event, before=before))
 
-    for event in early.events:
-        if id(event) not in merged_ids:
-            after = _BEYOND_RESTART
-            if same_tracker and not late.restarted and event.after != _BEYOND_RESTART:
-                after = event.after + late.frames - shared_frames
-            events.append(replace(event, after=after))
+    unmerged = [event for event in early.events if id(event) not in merged_ids]
+    for event in with_attributions(unmerged, late.late if same_tracker else ()):
+        after = _BEYOND_RESTART
+        if same_tracker and not late.restarted and event.after != _BEYOND_RESTART:
+            after = event.after + late.frames - shared_frames
+        events.append(replace(event, after=after))
 
+    first_us = early.first.utc_us if early.first else 0
     return EventSummary(
         frames=early.frames + late.frames - shared_frames,
         first=early.first,
@@ -357,6 +441,7 @@ def joined(early: EventSummary, late: EventSummary) -> EventSummary:
         restarted=early.restarted or late.restarted or not same_tracker,
         events=events,
         peaks=highest([*early.peaks, *late.peaks], PEAK_US),
+        late=early.late + [one for one in late.late if one.counted_us < first_us],
     )
 
 
@@ -377,7 +462,8 @@ def _may_be_hidden(frames: int, apart_us: int) -> bool:
 
 def _duplicate_key(event: StoredEvent) -> tuple[Any, ...]:
     """Returns a key for duplicates. A track is one event in all outputs; each line has its own."""
-    return event.outputs if event.crossing else (), event.track, event.start_us, event.direction
+    outputs = event.outputs if event.crossing else ()
+    return outputs, event.track, event.start_us, event.direction, event.own and event.own.number
 
 
 def _tracker_runs(results: ResultColumns) -> Column:
@@ -430,10 +516,20 @@ def _existing_event(
 
 
 def _relative_box(results: ResultColumns, sightings: Sightings, row: int) -> Box:
-    frame = sightings.frame[row]
+    return _in_fractions(results, sightings.frame[row], sightings.box[row])
+
+
+def _in_fractions(results: ResultColumns, frame: int, box: Box | Column) -> Box:
     size = np.maximum([results.width[frame], results.height[frame]] * 2, 1)
-    x1, y1, x2, y2 = np.nan_to_num(sightings.box[row] / size).clip(0, 1).round(4).tolist()
+    x1, y1, x2, y2 = np.nan_to_num(box / size).clip(0, 1).round(4).tolist()
     return x1, y1, x2, y2
+
+
+def box_around(boxes: Sequence[Box]) -> Box | None:
+    if not boxes:
+        return None
+    x1, y1, x2, y2 = zip(*boxes, strict=True)
+    return min(x1), min(y1), max(x2), max(y2)
 
 
 def _event_between(
@@ -474,7 +570,7 @@ def _track_event(
 
 
 def _counter_event(results: ResultColumns, runs: Column, mention: Mention) -> StoredEvent | None:
-    """Returns a crossing; or a new track, unless an output with its boxes lists it anyway."""
+    """Returns a crossing or an own event; or a new track, unless an output has its boxes."""
     frame = mention.frame
     event = _event_between(results, runs, mention.track, (mention.output,), frame, frame)
 
@@ -483,7 +579,11 @@ def _counter_event(results: ResultColumns, runs: Column, mention: Mention) -> St
         votes = {mention.label: 1} if mention.label else {}
         event = replace(event, crossing=True, direction=direction, votes=votes)
         event = replace(event, origin=mention.origin, speed=mention.speed)
+        event = replace(event, attributes=dict(mention.attributes))
         event = replace(event, before=_BEYOND_RESTART, after=_BEYOND_RESTART)  # never continued
+    if mention.own is not None:
+        boxes = tuple(_in_fractions(results, frame, box) for box in mention.own.boxes)
+        return replace(event, box=box_around(boxes), own=replace(mention.own, boxes=boxes))
 
     for _, sightings in sorted(results.tracks.items()):
         row = row_of(sightings, frame, mention.track)
@@ -534,6 +634,7 @@ def _merge_events(early: StoredEvent, late: StoredEvent) -> StoredEvent:
         after=late.after,
         identity=late.identity or early.identity,
         stays=longest_stays(early.stays, late.stays),
+        attributes=late.attributes | early.attributes,
     )
 
 
@@ -542,3 +643,8 @@ def longest_stays(first: Mapping[str, float], second: Mapping[str, float]) -> di
     return {
         zone: max(first.get(zone, 0), second.get(zone, 0)) for zone in sorted({*first, *second})
     }
+
+
+def attribute_texts(event: StoredEvent) -> list[str]:
+    """Returns the attributes of *event* as a filter has them, such as ``colour=red``."""
+    return [f"{name}={value}" for name, value in event.attributes.items()]

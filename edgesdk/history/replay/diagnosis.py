@@ -15,6 +15,7 @@ from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.node import CAMERA_DETECTIONS
 from edgesdk.graph.operators.geometry import anchors_in, ignored, inside
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
+from edgesdk.history.replay.answer_findings import answers_text
 from edgesdk.history.replay.evaluation import EvaluatedFrame
 from edgesdk.runtime.pipeline.regions import MAX_DOWNSCALE, downscale
 from edgesdk.values import Detections
@@ -25,6 +26,7 @@ _CENTRAL_AREA = (0.75, 0.97)
 _SAME_OBJECT_IOU = 0.5  # the IoU from which two boxes are the same object
 _EDGE_PENALTY = 0.9  # the share of its score that a box loses if the point is on its edge
 _OFF_CENTRE_WEIGHT = 0.01  # of a box that has the point outside its central area
+_SAME_BOX_IOU = 0.99
 _TYPICAL_SCORE_RATIO = 1.5  # other objects' scores are mentioned if they are this much higher
 
 
@@ -63,6 +65,7 @@ class _DetectedObject(NamedTuple):
     label: str
     score: float
     box: Any
+    row: int = 0
 
     def __str__(self) -> str:
         return f"{self.label} with score {self.score:.2f}"
@@ -135,7 +138,7 @@ class _Walk:
         for planned in self._plan.operators:
             if index not in planned.inputs or planned.gives not in ("detections", "tracks"):
                 continue
-            if planned.kind == "track_sample":  # it only chooses crops, and loses no object
+            if planned.kind in ("track_sample", "crop_sample"):  # they only choose crops
                 continue
             value = self._values.get(planned.index)
             if value is None:
@@ -145,8 +148,11 @@ class _Walk:
                 continue
 
             match = _find_match(value, detected)
+            if match is None and planned.custom is not None:
+                match = _find_match(value, detected, may_be_relabelled=True)
             if match is not None:
-                passed = Finding(planned.name, planned.location, True, str(match))
+                reason = f"{match}{answers_text(planned, self._frame, match.row)}"
+                passed = Finding(planned.name, planned.location, True, reason)
                 chains += self._follow(planned.index, match, (*findings, passed))
                 continue
 
@@ -335,11 +341,13 @@ def _has_other_class(params: Any, detected: _DetectedObject) -> bool:
 
 def _object_in_row(detections: Detections, row: int) -> _DetectedObject:
     return _DetectedObject(
-        detections.labels[row], float(detections.scores[row]), detections.boxes[row].tolist()
+        detections.labels[row], float(detections.scores[row]), detections.boxes[row].tolist(), row
     )
 
 
-def _find_match(detections: Detections, detected: _DetectedObject) -> _DetectedObject | None:
+def _find_match(
+    detections: Detections, detected: _DetectedObject, *, may_be_relabelled: bool = False
+) -> _DetectedObject | None:
     """Returns the detection in *detections* that matches *detected*, or None."""
     if not len(detections):
         return None
@@ -350,6 +358,9 @@ def _find_match(detections: Detections, detected: _DetectedObject) -> _DetectedO
     areas = (boxes[:, 2:] - boxes[:, :2]).prod(axis=1) + (box[2:] - box[:2]).prod()
     ious = intersections / np.maximum(areas - intersections, 1e-9)
 
-    ious[[label != detected.label for label in detections.labels]] = 0.0
+    if may_be_relabelled:  # a similar box of another class is another object, such as a rider
+        ious[ious < _SAME_BOX_IOU] = 0.0
+    else:
+        ious[[label != detected.label for label in detections.labels]] = 0.0
     best = int(ious.argmax())
     return _object_in_row(detections, best) if ious[best] >= _SAME_OBJECT_IOU else None

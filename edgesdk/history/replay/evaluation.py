@@ -4,7 +4,7 @@ given time.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -17,8 +17,11 @@ from numpy.typing import NDArray
 from edgesdk.capture.readers.recordings import frame_of
 from edgesdk.core.sampling import KeyframeClock
 from edgesdk.graph.counting.crossings import CrossingsByApp
+from edgesdk.graph.events import valid_attributes
 from edgesdk.graph.frames import FrameInfo, FrameView, with_camera_detections
 from edgesdk.graph.operators.objects.crowd import Crowd
+from edgesdk.graph.operators.reporting.settle import Settle
+from edgesdk.graph.operators.state import track_ids
 from edgesdk.graph.operators.track_context import TrackContext
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
 from edgesdk.history.replay.stored_camera import StoredCamera
@@ -27,9 +30,14 @@ from edgesdk.runtime.pipeline.score_heads import is_rescored
 from edgesdk.runtime.pipeline.stages import Stage, StageGraph
 from edgesdk.runtime.pipeline.stored_values import keys_of
 from edgesdk.runtime.pipeline.tracking import Tracking
+from edgesdk.support.time_units import MICROSECOND
 from edgesdk.values import Detections
 
 _BLANK_VIEW = FrameView(np.zeros((1, 1, 3), np.uint8))
+
+
+CropAnswers = Mapping[str, list[tuple[str, float]]]
+"""The label and score of each crop, by attribute."""
 
 
 class EvaluatedFrame(NamedTuple):
@@ -41,6 +49,8 @@ class EvaluatedFrame(NamedTuple):
     a file of stored values that could not be read. *updates* has each detector that the camera's
     update has changed, by operator index, with its name as in provenance. *view_moves* is
     whether a moving view has suspended a counter. *contexts* has that of each tracker.
+    *crop_answers* has, by settling operator and track, the crops that have voted so far.
+    *live_attributes* has the box and the attributes of each track in the frame's stored results.
     """
 
     info: FrameInfo
@@ -52,6 +62,8 @@ class EvaluatedFrame(NamedTuple):
     updates: Mapping[int, str] = MappingProxyType({})
     view_moves: bool = False
     contexts: Mapping[int, TrackContext] = MappingProxyType({})
+    crop_answers: Mapping[int, Mapping[int, CropAnswers]] = MappingProxyType({})
+    live_attributes: Sequence[tuple[Sequence[float], Mapping[str, str]]] = ()
 
     @property
     def detections(self) -> dict[int, Detections]:
@@ -91,7 +103,23 @@ def evaluate(
 
     assert nearest is not None
     typical_scores = {label: float(np.median(scores)) for label, scores in best_scores.items()}
+    if nearest.crop_answers:
+        nearest = nearest._replace(live_attributes=list(_live_attributes(folder, nearest.info)))
     return nearest._replace(typical_scores=typical_scores, damage=stored.values.damage)
+
+
+def _live_attributes(
+    folder: Path, info: FrameInfo
+) -> Iterator[tuple[Sequence[float], Mapping[str, str]]]:
+    """An answer may have settled long before the evaluated frames."""
+    from edgesdk.history.video.overlay import results_between
+
+    start_ns = info.capture_utc_ns // MICROSECOND * MICROSECOND  # packed results have microseconds
+    for results in results_between(folder, start_ns, start_ns + MICROSECOND).values():
+        for _, output in (pair for result in results for pair in result.decoded_outputs()):
+            for item in output.items or ():
+                if item.box and item.attributes:
+                    yield item.box, valid_attributes(item.attributes)
 
 
 def _best_score_by_label(detections: Detections) -> dict[str, float]:
@@ -137,6 +165,7 @@ class _Frame:
     contexts: dict[int, TrackContext] = field(default_factory=dict)
     crowds: dict[int, Crowd | None] = field(default_factory=dict)
     crossings: dict[int, CrossingsByApp] = field(default_factory=dict)
+    crop_answers: dict[int, dict[int, CropAnswers]] = field(default_factory=dict)
     has_tiles_left: bool = False  # that is stored
 
     def rung_at(self, index: int) -> None:
@@ -188,14 +217,28 @@ class Evaluation:
                 updates=frame.updates,
                 view_moves=view_moves,
                 contexts=frame.contexts,
+                crop_answers=frame.crop_answers,
             )
 
     def _evaluate(self, stage: Stage, frame: _Frame) -> None:
         if stage.planned.role == "inference":
             self._read_model_output(stage, frame)
+        elif isinstance(stage.step, Settle) and self._graph.stages[stage.inputs[-1]].crops:
+            self._settle(stage, stage.step, frame)
         elif _can_run(stage, frame.values):
             inputs = [frame.values[index] for index in stage.inputs]
             frame.values[stage.index] = self._tracking.run(stage, inputs, frame)
+
+    def _settle(self, stage: Stage, step: Settle, frame: _Frame) -> None:
+        """Takes all stored crops, since a tracker that begins later than live chooses others."""
+        tracks = frame.values.get(stage.inputs[0])
+        if tracks is None:
+            return
+        classifier = self._graph.stages[stage.inputs[-1]].planned.id
+        stored = self._stored.values.stored_crops(classifier, frame.info, tracks)
+        inputs = tracks, tracks.select(list(stored)), list(stored.values())
+        frame.values[stage.index] = stage.run(inputs, frame.info)
+        frame.crop_answers[stage.index] = {one: step.crop_answers(one) for one in track_ids(tracks)}
 
     def _read_model_output(self, stage: Stage, frame: _Frame) -> None:
         """Adds the stored output of an inference *stage* to *frame*, if there is one."""
@@ -235,23 +278,26 @@ class Evaluation:
             frame.values[stage.index] = entry.values
 
 
-def rows_with_stored_crops(graph: StageGraph, stored: StoredCamera, rows: NDArray[np.void]) -> int:
-    """Returns for how many of the first *rows* a run over them will choose only stored crops."""
+def may_lack_crops(
+    graph: StageGraph, stored: StoredCamera, rows: NDArray[np.void]
+) -> NDArray[np.bool_]:
+    """Returns in which of the *rows* a run over them may choose crops that have no stored value."""
+    may_lack = np.ones(len(rows), np.bool_)
     crop_stages = [stage for stage in graph.inferences if stage.crops]
-    indices = {stage.index for stage in crop_stages}
-    for stage in crop_stages:
-        if any(planned.custom is not None for planned in stage.box_sources):
-            return 0  # it may choose otherwise in a second run
-        indices.update(planned.index for planned in stage.box_sources)
+    sources = {planned.index: planned for stage in crop_stages for planned in stage.box_sources}
+    if any(planned.custom is not None for planned in sources.values()):
+        return may_lack  # it may choose otherwise in a second run
+    are_independent = all(one.has_sampled_crops and one.index not in sources for one in crop_stages)
 
-    frames = Evaluation(graph, stored, indices).frames(rows)
-    for number, frame in enumerate(frames):
+    indices = {*sources, *(stage.index for stage in crop_stages)}
+    for number, frame in enumerate(Evaluation(graph, stored, indices).frames(rows)):
         lacks_crops = any(
             stage.boxes in frame.values and stage.index not in frame.values for stage in crop_stages
         )
-        if lacks_crops or rows["decode"][number]:
-            return number
-    return len(rows)
+        if rows["decode"][number] or (lacks_crops and not are_independent):
+            break  # the later boxes may depend on values that have yet to be computed
+        may_lack[number] = lacks_crops
+    return may_lack
 
 
 def _can_run(stage: Stage, values: Mapping[int, Any]) -> bool:

@@ -24,7 +24,7 @@ from edgesdk.graph import Application
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.history.replay.configured import PresentSettings
-from edgesdk.history.replay.evaluation import blank_view, rows_with_stored_crops
+from edgesdk.history.replay.evaluation import blank_view, may_lack_crops
 from edgesdk.history.replay.stored_history import ReplayHistory
 from edgesdk.history.replay.updates import UpdatedValues
 from edgesdk.history.store.archive import Archive
@@ -116,9 +116,9 @@ def replay_node(
             stored.add_rows(history.rows[camera])
             has_doubtful_crops = np.concatenate(selection.has_doubtful_crops)
             if has_doubtful_crops.any():
-                first = rows_with_stored_crops(StageGraph(plan, camera), stored, rows)
+                may_lack = may_lack_crops(StageGraph(plan, camera), stored, rows)
                 writable_rows = np.memmap(file, rows.dtype, mode="r+")  # *rows* show its changes
-                writable_rows["decode"][first:] |= has_doubtful_crops[first:]
+                writable_rows["decode"] |= has_doubtful_crops & may_lack
             history.work[camera] = np.cumsum(1 + _DECODING_COST * rows["decode"].astype(np.int64))
         yield node
 
@@ -355,7 +355,9 @@ def _examine_rows(
                     unstored_stages.append(stage)
 
         reads_pixels = any(stage.index in pixel_readers for stage in active.stages)
-        flags.has_doubtful_crops[number] = any(
+        # Nothing is stored for a frame in which no crop was sampled.
+        may_be_empty = [stage.has_sampled_crops for stage in unstored_stages]
+        flags.has_doubtful_crops[number] = any(may_be_empty) or any(
             stage.crops and not values.has_live_boxes(stage, frame, info.capture_utc_ns)
             for stage in stored_stages
         )
@@ -364,7 +366,7 @@ def _examine_rows(
             for stage in stored_stages
             if not stage.planned.exact
         )
-        row["decode"] = gates.was_undecided or reads_pixels or is_outdated or bool(unstored_stages)
+        row["decode"] = gates.was_undecided or reads_pixels or is_outdated or not all(may_be_empty)
 
         flags.is_needed[number] = gates.was_undecided or bool(active.stages)
         flags.is_undecided[number] = gates.was_undecided

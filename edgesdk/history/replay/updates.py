@@ -11,7 +11,7 @@ import sqlite3
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -153,6 +153,13 @@ class UpdatedValues(ValueReader):
         if by_order:
             return self.value(self.key_of(operator, frame, utc_ns), frame, utc_ns, len(boxes))
         return None
+
+    def stored_crops(self, operator: str, info: FrameInfo, boxes: Detections) -> dict[int, Any]:
+        """Returns the values of *operator* for those of *boxes* that have one, by row."""
+        frame = info.incarnation, info.sequence
+        stored = self.value(operator + BY_BOX, frame, info.capture_utc_ns, 1)
+        by_box = stored.values[0] if stored and isinstance(stored.values[0], dict) else {}
+        return {row: by_box[name] for row, name in enumerate(box_names(boxes)) if name in by_box}
 
     def outdated(self, rows: NDArray[np.void]) -> NDArray[np.bool_]:
         """Returns for each of *rows* (SELECTED_ROW) whether any detections are outdated."""

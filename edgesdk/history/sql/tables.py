@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from edgesdk.errors import UsageError
-from edgesdk.graph.operators import kinds_counting
 from edgesdk.history.sql.catalog import FileGroup, ResultCatalog, common_outputs
+from edgesdk.history.sql.counted_tables import COUNTED_TABLES, counted_selects
 from edgesdk.history.sql.result_sql import (
     column_names,
     connect,
@@ -23,9 +23,6 @@ from edgesdk.history.sql.result_sql import (
 )
 from edgesdk.history.sql.scope import Hours, either, query_scope
 from edgesdk.history.store.column_types import (
-    BUILT_IN,
-    CROSSING,
-    EXIT,
     JSON,
     ColumnType,
     ListType,
@@ -54,16 +51,7 @@ _NO_DETECTIONS = (
     "SELECT NULL::TIMESTAMPTZ AS time, '' AS camera, '' AS app, '' AS label, 0::DOUBLE AS score "
     "WHERE false"
 )
-_NO_CROSSINGS = (
-    "SELECT NULL::TIMESTAMPTZ AS time, '' AS camera, '' AS app, '' AS line, "
-    "0::BIGINT AS track_id, '' AS label, '' AS direction, '' AS origin, 0::DOUBLE AS speed "
-    "WHERE false"
-)
-_NO_STAYS = (
-    "SELECT NULL::TIMESTAMPTZ AS time, '' AS camera, '' AS app, '' AS zone, "
-    "0::BIGINT AS track_id, '' AS label, 0::DOUBLE AS seconds WHERE false"
-)
-_DERIVED_TABLES = ("crossings", "detections", "sightings", "stays")
+_DERIVED_TABLES = ("crossings", "detections", "events", "sightings", "stays")
 _DETECTION_FIELDS = {"label": "VARCHAR", "score": "DOUBLE"}
 _SIGHTING_FIELDS = {"track_id": "BIGINT", "identity": "VARCHAR"}
 
@@ -273,10 +261,8 @@ class _Views:
         app = name if name in apps else next(namesakes, None)
         if app is not None:
             return self._application(app, hours)[0]
-        if name.lower() == "crossings":
-            return self._crossings(hours)
-        if name.lower() == "stays":
-            return self._stays(hours)
+        if name.lower() in COUNTED_TABLES:
+            return self._counted(name.lower(), hours)
         if name.lower() == "detections":
             return self._detections(hours)
         return self._sightings() if name.lower() == "sightings" else ""
@@ -291,37 +277,12 @@ class _Views:
                 outputs[name] = extended_type(outputs.get(name), column)
         return select_table([(group.select(), group.outputs) for group in groups], outputs), outputs
 
-    def _crossings(self, hours: Hours) -> str:
-        """Returns the table with one row per crossing of any line."""
+    def _counted(self, name: str, hours: Hours) -> str:
+        """Returns one of the tables that have a row for each counted object."""
         parts = []
         for app in self._catalog.applications(hours):
-            table, outputs = self._application(app, hours)
-            lines = _line_values(outputs)
-            # A query for one line reads only its columns. All other lines share one scan.
-            named = [name for name in lines if sql_text(name) in self._sql]
-            groups = [{name: lines.pop(name)} for name in named]
-            parts += [_crossings_of(app, table, group) for group in (*groups, lines) if group]
-        return union_all([_NO_CROSSINGS, *parts])
-
-    def _stays(self, hours: Hours) -> str:
-        """Returns the table with one row per stay in any zone, at the time of its exit."""
-        structure = sql_text(msgspec.json.encode([EXIT.fields]).decode())
-        parts = []
-        for app in self._catalog.applications(hours):
-            table, outputs = self._application(app, hours)
-            for name, column in column_names(outputs).items():
-                output = outputs[name]
-                exits = f"results.{sql_name(column)}.exits"
-                if output != JSON and "exits" not in getattr(output, "fields", ()):
-                    continue
-                if getattr(output, "fields", {}).get("exits") != ListType(EXIT):
-                    exits = f"json_transform(to_json({exits}), {structure})"
-                parts.append(
-                    f"SELECT time, camera, {sql_text(app)}, {sql_text(name)}, item.* FROM (SELECT "
-                    f"time, camera, unnest({exits}) AS item FROM ({table}) results) "
-                    "WHERE item.seconds NOT NULL"
-                )
-        return union_all([_NO_STAYS, *parts])
+            parts += counted_selects(name, app, *self._application(app, hours), self._sql)
+        return union_all([COUNTED_TABLES[name], *parts])
 
     def _detections(self, hours: Hours) -> str:
         """Returns the table with one row per detection, track or class in any output."""
@@ -378,44 +339,6 @@ class _Views:
                     f"WHERE coalesce({as_text}) NOT NULL"
                 )
                 yield app, select, item
-
-
-def _line_values(outputs: OutputTypes) -> dict[str, str]:
-    """Returns the SQL for a struct with ``crossed`` and ``crossings``, by each line's name."""
-    fields = {"crossed": ["BIGINT"], "crossings": [CROSSING.fields]}
-    structure = sql_text(msgspec.json.encode(fields).decode())
-    values = {}
-    for name, column in column_names(outputs).items():
-        output = outputs[name]
-        value = f"results.{sql_name(column)}"
-        kind = getattr(output, "kind", "")
-        declared = BUILT_IN[kind] if kind in kinds_counting("line") else None
-        if declared and extended_type(output, declared) == declared:  # it may lack newer fields
-            values[name] = f"({converted(value, output, declared)})"
-        elif output == JSON or "crossed" in getattr(output, "fields", ()):
-            values[name] = f"(json_transform({converted(value, output, JSON)}, {structure}))"
-    return values
-
-
-def _crossings_of(app: str, table: str, lines: dict[str, str]) -> str:
-    """Returns the SELECT of the crossings of *lines*, as :func:`_line_values` has them."""
-    counts = ", ".join(f"len({value}.crossed)" for value in lines.values())
-    entries = ", ".join(
-        f"{{'name': {sql_text(name)}, 'ids': {value}.crossed, 'items': {value}.crossings}}"
-        for name, value in lines.items()
-    )
-    by_line = (
-        f"SELECT time, camera, unnest([{entries}]) AS line FROM ({table}) results "
-        f"WHERE greatest({counts}) > 0"
-    )
-    # If a condition leaves none of these names, the join reads no file.
-    names = union_all([f"SELECT {sql_text(name)} AS name" for name in lines])
-    return (
-        f"SELECT time, camera, {sql_text(app)}, names.name, track_id, item.label, item.direction, "
-        "item.origin, item.speed "
-        "FROM (SELECT time, camera, line.name, unnest(line.ids) AS track_id, "
-        f"unnest(line.items) AS item FROM ({by_line})) JOIN ({names}) names USING (name)"
-    )
 
 
 def _merged_spellings(scope: dict[str, Hours]) -> dict[str, Hours]:

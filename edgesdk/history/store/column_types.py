@@ -68,6 +68,15 @@ CROSSING = StructType(
     }
 )
 EXIT = StructType({"track_id": "BIGINT", "label": "VARCHAR", "seconds": "DOUBLE"})
+EVENT = StructType(
+    {
+        "label": "VARCHAR",
+        "tracks": ListType("BIGINT"),
+        "fields": JSON,
+        "attributes": JSON,
+        "boxes": ListType(ListType("DOUBLE")),
+    }
+)
 _POSE = StructType({**DETECTION.fields, "keypoints": ListType(ListType("DOUBLE"))})
 _COLUMN_OF_FIELD: dict[FieldType, ColumnType] = {
     "int": "BIGINT",
@@ -82,6 +91,7 @@ _COLUMN_OF_FIELD: dict[FieldType, ColumnType] = {
     "entries": ListType(StructType({"track_id": "BIGINT", "label": "VARCHAR"})),
     "durations": ListType("DOUBLE"),
     "exits": ListType(EXIT),
+    "events": ListType(EVENT),
 }
 # Declared, so that the columns exist after a quiet night, when every list was empty.
 _BUILT_IN_FIELDS: dict[str, dict[str, ColumnType]] = {

@@ -16,7 +16,8 @@ from edgesdk.graph.operators import USUAL_CONFIRM
 from edgesdk.graph.operators.count import ZoneCount
 from edgesdk.graph.operators.line_count import USUAL_MARGIN, LineCount
 from edgesdk.history.counts.logs import HOUR_US, SECOND_US, TimeSpan, spans_without, united_spans
-from edgesdk.history.events.index import LATEST_US, EventIndex, EventQuery
+from edgesdk.history.events.index import EventIndex
+from edgesdk.history.events.listing import LATEST_US, EventQuery
 from edgesdk.history.replay.configured import present_settings
 from edgesdk.history.replay.trails import StoredTrail
 from edgesdk.history.store.archive import Archive

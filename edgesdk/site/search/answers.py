@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.history.camera_access import CameraAccess
 from edgesdk.history.cluster_events import merge_events
-from edgesdk.history.events.index import MAX_EVENTS
+from edgesdk.history.events.listing import MAX_EVENTS
 from edgesdk.history.store.archive import Archive
 from edgesdk.models.siglip import files
 from edgesdk.models.siglip.processes import SearchModel

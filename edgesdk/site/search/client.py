@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from edgesdk.config import CameraConfig, Config, load_config
 from edgesdk.errors import ModelNotFound, PeerError, UsageError
 from edgesdk.history.camera_access import CameraAccess
-from edgesdk.history.events.index import LATEST_US
+from edgesdk.history.events.listing import LATEST_US
 from edgesdk.history.store.location import history_root, read_note
 from edgesdk.runtime.node_spec import cache_directory
 from edgesdk.site.search.answers import SiteSearch

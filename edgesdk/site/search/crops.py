@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.capture.recording.files import video_name
-from edgesdk.history.events.index import EventRow
+from edgesdk.history.events.listing import EventRow
 from edgesdk.history.events.summary import Box
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.video.frames import pixels_in

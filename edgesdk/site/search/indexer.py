@@ -17,7 +17,7 @@ import numpy as np
 
 from edgesdk.errors import CaptureError, EdgeError, HistoryError
 from edgesdk.history.counts.logs import HOUR_US
-from edgesdk.history.events.index import LATEST_US, EventRow
+from edgesdk.history.events.listing import LATEST_US, EventRow
 from edgesdk.history.store import vectors
 from edgesdk.history.store.hour_files import VECTORS_FILE
 from edgesdk.history.store.vectors import RowState

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import Meta
 
 from edgesdk.errors import UsageError
-from edgesdk.history.events.index import EventQuery, EventRow
+from edgesdk.history.events.listing import EventQuery, EventRow
 from edgesdk.history.operation_body import converted
 from edgesdk.history.view_requests import NodeEvents
 from edgesdk.models.siglip.files import DIMENSIONS
@@ -40,8 +40,10 @@ def read_query(body: object) -> TextQuery:
             f"the description has {len(text)} characters, and the limit is {MAX_TEXT_LENGTH}; "
             "describe one object in a few words"
         )
-    if query.filters.kind == "crossing":
-        raise UsageError("a description finds tracks, not line crossings; leave out the type")
+    if query.filters.kind not in ("", "track"):
+        raise UsageError(
+            "a description finds tracks, not line crossings or events; leave out the type"
+        )
     if query.filters.limit > MAX_MATCHES:
         raise UsageError(f"the limit is {query.filters.limit}; expected 1 to {MAX_MATCHES}")
     return TextQuery(text, query.filters)

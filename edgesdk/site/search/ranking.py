@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from edgesdk.errors import HistoryError, UsageError
 from edgesdk.history.events.cache import read_header, result_files
-from edgesdk.history.events.index import EventQuery, EventRow
+from edgesdk.history.events.listing import EventQuery, EventRow
 from edgesdk.history.events.marks import show_marks
 from edgesdk.history.store.vectors import HourVectors, Rows, RowState, read_vectors
 from edgesdk.history.view_requests import NodeEvents

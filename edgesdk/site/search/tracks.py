@@ -15,7 +15,8 @@ from edgesdk.capture.recording.files import FRAMES_FILE
 from edgesdk.history.camera_access import CameraAccess
 from edgesdk.history.counts.logs import HOUR_US
 from edgesdk.history.events.cache import result_files
-from edgesdk.history.events.index import LATEST_US, EventIndex, EventQuery, EventRow
+from edgesdk.history.events.index import EventIndex
+from edgesdk.history.events.listing import LATEST_US, EventQuery, EventRow
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.hour_folders import days_of, hours_of
 from edgesdk.history.store.vectors import HourVectors

@@ -9,7 +9,8 @@ import pytest
 from edgesdk.history.counts import days
 from edgesdk.history.counts.node_counts import CountReader
 from edgesdk.history.events import cache, index
-from edgesdk.history.events.index import EventIndex, EventQuery
+from edgesdk.history.events.index import EventIndex
+from edgesdk.history.events.listing import EventQuery
 from edgesdk.history.events.memory import Memory
 from edgesdk.history.events.result_worker import CacheRefresher, refresh_hour
 from edgesdk.history.events.summary import StoredEvent

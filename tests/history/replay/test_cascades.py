@@ -47,7 +47,7 @@ def cascade(cards, kind):
             found = found.track()
         if kind == "in turn":
             found = found.apply(InTurn)
-        return {"found": found.classify(cards.colours, name="colour")}
+        return {"found": found.classify(cards.colours, name="colour", settle=kind == "settled")}
 
     return app
 
@@ -128,7 +128,21 @@ def test_each_crop_gets_its_own_label(cards, tmp_path, kind, has_boxes):
     assert not has_boxes or outputs(again) == outputs(live)
 
 
-@pytest.mark.parametrize("kind", ["stateless", "tracked", "in turn"])
+def test_a_replay_settles_as_live_and_decodes_only_for_other_crops(cards, tmp_path):
+    app = cascade(cards, "settled")
+    live = run_live(tmp_path, app)
+    whole, inferences = replay(tmp_path, app)
+    assert (outputs(whole), inferences) == (outputs(live), {})
+
+    start_ns = live[3]["captured"]["utc_ns"]
+    with replay_node(Archive(tmp_path / "past"), [app], [], start_ns, NEVER) as node:
+        assert 0 < node.inference.history.rows["door"]["decode"].sum() <= 4
+    later, inferences = replay(tmp_path, app, start_ns)
+    assert [record["state"] for record in later] == ["ok"] * (FRAMES - 3)
+    assert list(inferences) == ["colours"]
+
+
+@pytest.mark.parametrize("kind", ["stateless", "tracked", "in turn", "settled"])
 def test_only_a_custom_choice_of_crops_needs_decoding(cards, tmp_path, kind):
     app = cascade(cards, kind)
     run_live(tmp_path, app)
@@ -151,6 +165,20 @@ def test_why_gives_no_label_that_may_be_another_objects(cards, tmp_path, has_box
     frame = evaluate(plan, "door", archive.root / "door", rows, moment_ns)
     findings = explain(plan, frame, (0.1, 0.1))
     assert ("are not stored" in str(findings)) != has_boxes
+
+
+@pytest.mark.parametrize(
+    ("kind", "text"), [("tracked", "colour: red"), ("settled", "from the crops red")]
+)
+def test_why_shows_the_answers(cards, tmp_path, kind, text):
+    app = cascade(cards, kind)
+    moment_ns = run_live(tmp_path, app)[-1]["captured"]["utc_ns"]
+    archive = Archive(tmp_path / "past")
+    with replay_node(archive, [app], [], 0, NEVER) as node:
+        plan = node.inference.history.plan
+    rows = archive.frame_rows("door", 0, NEVER)
+    frame = evaluate(plan, "door", archive.root / "door", rows, moment_ns)
+    assert text in str(explain(plan, frame, (0.1, 0.1)))
 
 
 @pytest.mark.parametrize("by_box", [True, False])

@@ -9,7 +9,7 @@ from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.endpoint import request
 from edgesdk.config import CameraConfig, Config, HistoryConfig
 from edgesdk.errors import ModelNotFound, PeerError
-from edgesdk.history.events.index import EventRow
+from edgesdk.history.events.listing import EventRow
 from edgesdk.history.view_requests import NodeEvents
 from edgesdk.models.siglip import files
 from edgesdk.node.search_service import SearchService
