@@ -154,7 +154,7 @@ def _tables(struct: Any, path: str) -> Iterator[str]:
         elif field.name not in meanings:
             raise SystemExit(f"{struct.__name__}.{field.name}: describe it under Attributes:")
         else:
-            unset = field.default in (None, (), "")
+            unset = field.default_factory is dict or field.default in (None, (), "")
             default = "required" if field.required else "" if unset else json.dumps(field.default)
             rows.append([f"`{field.name}`", default, markdown(meanings[field.name])])
     yield f"## `[{path}]`" if path else "## Top level"

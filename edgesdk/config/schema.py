@@ -95,6 +95,13 @@ _Names = Annotated[
     tuple[Annotated[str, _text("a name", 200)], ...],
     Meta(description='a list of names, such as ["porch"]'),
 ]
+_AttributeText = Annotated[str, _text("a text in quotation marks", 200)]
+_Attributes = Annotated[
+    dict[
+        _AttributeText, _AttributeText | Annotated[tuple[_AttributeText, ...], Meta(min_length=1)]
+    ],
+    Meta(description='a table of texts, such as { colour = "red" }'),
+]
 _FRAMES = '"node", "site" or "cluster"'
 PlaceName = Annotated[str, _text("a place's name", 200, r"^[^\x00-\x1f\x7f]+\Z")]
 Occupancy = Annotated[int, _integer_range(0, 10**6, "a whole number from 0 to 1000000")]
@@ -486,7 +493,7 @@ class HomeAssistantConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NotificationConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """One rule for notifications. Without ``zones``, ``lines``, ``directions`` and
+    """One rule for notifications. Without ``zones``, ``lines``, ``events``, ``directions`` and
     ``faster_than``, it reports each object that appears.
 
     Attributes:
@@ -511,6 +518,10 @@ class NotificationConfig(msgspec.Struct, frozen=True, kw_only=True):
             ``"14 m/s"``. The lines need a ``ground``.
         longer_than: With ``zones``: report an object once it has stayed inside for this long,
             instead of when it enters.
+        events: Report each event of these outputs of an application. ``classes`` then names their
+            labels.
+        attributes: Report only objects and events with these attributes, such as
+            ``{ colour = "red" }``. A list has alternatives: ``{ colour = ["red", "orange"] }``.
     """
 
     url: Annotated[str, OnReload.AT_ONCE]
@@ -533,6 +544,8 @@ class NotificationConfig(msgspec.Struct, frozen=True, kw_only=True):
     above: Annotated[Occupancy | None, OnReload.AT_ONCE] = None
     faster_than: Annotated[Annotated[str, _text(SPEED_FORM, 100)] | None, OnReload.AT_ONCE] = None
     longer_than: Annotated[Duration | None, OnReload.AT_ONCE] = None
+    events: Annotated[_Names, OnReload.AT_ONCE] = ()
+    attributes: Annotated[_Attributes, OnReload.AT_ONCE] = {}
 
     @property
     def has_threshold(self) -> bool:

@@ -36,7 +36,16 @@ from edgesdk.support.toml.places import KeyPath
 from edgesdk.support.toml.structs import ErrorList, dotted, nearest
 
 _MAX_PORT = 65535
-_OBJECT_KEYS = ("classes", "zones", "lines", "directions", "faster_than", "longer_than")
+_OBJECT_KEYS = (
+    "classes",
+    "zones",
+    "lines",
+    "directions",
+    "faster_than",
+    "longer_than",
+    "events",
+    "attributes",
+)
 
 
 def config_warnings(config: Config) -> Iterator[str]:
@@ -233,6 +242,9 @@ def _check_notification(name: str, config: Config, errors: ErrorList) -> None:
 def _check_thresholds(name: str, config: Config, errors: ErrorList) -> None:
     rule = config.notifications[name]
     path = ("notifications", name)
+    if rule.events and rule.has_threshold:
+        message = f"notifications.{name}.events excludes faster_than and longer_than"
+        errors.add((*path, "events"), f"{message}; write two rules")
     if rule.faster_than is not None:
         try:
             parse_speed(rule.faster_than)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import weakref
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from edgesdk.graph.events import ATTRIBUTES, valid_attributes
 from edgesdk.graph.operators import kinds_counting
 from edgesdk.graph.operators.track_context import NO_CONTEXT, TrackContext, TrackMotion
 from edgesdk.support.speeds import SpeedUnit, in_unit
@@ -19,9 +20,10 @@ if TYPE_CHECKING:
     from edgesdk.runtime.pipeline.camera import CameraFeed
     from edgesdk.runtime.pipeline.stages import Stage
 
-EVENT_TYPES = ("appeared", "entered", "crossed")
+EVENT_TYPES = ("appeared", "entered", "crossed", "reported")
 _ZONE_KINDS = kinds_counting("zone")
 _MAX_REMEMBERED = 10_000
+_NO_TRACKS = Detections.empty()
 
 TrackKey = tuple[Hashable, int]
 """A tracker, and one of its ids."""
@@ -42,13 +44,20 @@ _Candidate = tuple[_Crossing | str | None, int, dict[str, Any]]
 
 class ObjectEvent(NamedTuple):
     """Holds the *attributes* that Home Assistant receives, and the object's *box* in pixels if it
-    is visible. The attribute ``speed`` is in metres per second. An object *was_there* if a restart,
-    a failover or a pan has brought it into view."""
+    is visible. An application's own event has the *other_tracks* and their *other_boxes*. The
+    attribute ``speed`` is in metres per second. An object *was_there* if a restart, a failover or a
+    pan has brought it into view."""
 
     attributes: dict[str, Any]
     box: list[float] | None
     track: TrackKey
     was_there: bool = False
+    other_tracks: Sequence[TrackKey] = ()
+    other_boxes: Sequence[list[float] | None] = ()
+
+    @property
+    def boxes(self) -> list[list[float] | None]:
+        return [self.box, *self.other_boxes]
 
     def attributes_in(self, unit: SpeedUnit) -> dict[str, Any]:
         """Returns its attributes with the ``speed`` in *unit*, and with ``speed_unit``."""
@@ -56,6 +65,15 @@ class ObjectEvent(NamedTuple):
         if speed is None:
             return self.attributes | {"speed_unit": None}
         return self.attributes | {"speed": in_unit(speed, unit), "speed_unit": unit}
+
+
+class TrackTraits(NamedTuple):
+    """Holds a track's *attributes*, and the *labels* that custom operators have given it in
+    place of its *tracker_label*."""
+
+    tracker_label: str
+    labels: list[str]
+    attributes: dict[str, str]
 
 
 class NodeObjectEvents:
@@ -115,6 +133,14 @@ class ObjectEvents:
         stages = {stage.index: stage for stage in origin.stages}
         operators = {index: stage.planned for index, stage in stages.items()}
         for output, index in origin.outputs.items():
+            if index in operators and operators[index].counts == "events":
+                key: Hashable = _identity(stages[index]), output, origin.frame
+                if outputs[output].fields["events"] and key not in self._reported:
+                    tracker = _tracker_of(operators[index].inputs[-1], stages, origin)
+                    events += _own_events(app, output, outputs[output], tracker)
+                    self._remember(key)
+                continue
+
             tracked = _tracked_inputs(index, operators, origin)
             if not tracked:
                 continue
@@ -183,6 +209,22 @@ def _candidates(
     return candidates
 
 
+def _own_events(app: str, output: str, value: Measurement, tracker: Hashable) -> list[ObjectEvent]:
+    events = []
+    for item in value.fields["events"]:
+        first, *others = [(tracker, track) for track in item["tracks"] or [0]]
+        details = {
+            "event_type": "reported",
+            "class": item["label"],
+            "output": output,
+            "track_id": first[1] if item["tracks"] else None,
+            **{key: item[key] for key in ("tracks", "fields", ATTRIBUTES)},
+        }
+        event = _event(app, _NO_TRACKS, first, None, details)
+        events.append(event._replace(other_tracks=others, other_boxes=item["boxes"]))
+    return events
+
+
 def _of_riders(
     candidates: list[_Candidate], tracks: Detections, context: TrackContext
 ) -> list[_Candidate]:
@@ -213,16 +255,38 @@ def _identity(tracker: Stage) -> Hashable:
     return reference
 
 
-def track_boxes(origin: ResultOrigin) -> dict[TrackKey, list[float]]:
-    """Returns the box of each track in a frame."""
-    boxes = {}
-    for stage in origin.stages:
-        tracks = origin.values.get(stage.index)
-        if isinstance(tracks, Detections) and tracks.track_ids is not None:
-            tracker = _identity(stage)
-            for track, box in zip(tracks.track_ids.tolist(), tracks.boxes.tolist(), strict=True):
-                boxes[tracker, track] = box
-    return boxes
+def _tracker_of(index: int, stages: Mapping[int, Stage], origin: ResultOrigin) -> Hashable:
+    """Returns the identity of the first operator that gave the ids in the value of *index*."""
+    tracked = _tracked_inputs(index, {one: stages[one].planned for one in stages}, origin)
+    return _identity(stages[tracked[-1]]) if tracked else None
+
+
+def tracks_in(
+    origin: ResultOrigin, app: str
+) -> tuple[dict[TrackKey, list[float]], dict[TrackKey, TrackTraits]]:
+    """Returns the box of each track that *app* has in a frame, and the traits of those with any."""
+    stages = {stage.index: stage for stage in origin.stages if app in stage.planned.applications}
+    boxes: dict[TrackKey, list[float]] = {}
+    first_labels: dict[TrackKey, str] = {}
+    traits: dict[TrackKey, TrackTraits] = {}
+
+    def traits_of(key: TrackKey) -> TrackTraits:
+        return traits.setdefault(key, TrackTraits(first_labels.get(key, ""), [], {}))
+
+    for index, stage in stages.items():
+        tracks = origin.values.get(index)
+        if not isinstance(tracks, Detections) or tracks.track_ids is None or not len(tracks):
+            continue
+        tracker = _tracker_of(index, stages, origin)
+        keys = [(tracker, track) for track in tracks.track_ids.tolist()]
+        for key, box in zip(keys, tracks.boxes.tolist(), strict=True):
+            boxes.setdefault(key, box)
+        for key, label in zip(keys, tracks.labels, strict=False):
+            if first_labels.setdefault(key, label) != label and stage.own:
+                traits_of(key).labels.append(label)
+        for key, attributes in zip(keys, tracks.attributes.get(ATTRIBUTES, ()), strict=False):
+            traits_of(key).attributes.update(valid_attributes(attributes))
+    return boxes, traits
 
 
 def seconds_inside(fields: Any) -> dict[int, float | None]:
@@ -261,7 +325,7 @@ def _event(
     app: str, tracks: Detections, track: TrackKey, row: int | None, details: dict[str, Any]
 ) -> ObjectEvent:
     # Every event has every attribute, so that templates need no guards.
-    attributes = {
+    attributes: dict[str, Any] = {
         "class": None if row is None else tracks.labels[row],
         "zone": None,
         "line": None,
@@ -271,6 +335,12 @@ def _event(
         "seconds": None,
         "track_id": track[1],
         "application": app,
+        "output": None,
+        "tracks": [track[1]],
+        "fields": {},
+        ATTRIBUTES: {},
     }
+    if row is not None and ATTRIBUTES in tracks.attributes:
+        attributes[ATTRIBUTES] = valid_attributes(tracks.attributes[ATTRIBUTES][row])
     box = None if row is None else tracks.boxes[row].tolist()
     return ObjectEvent(attributes | details, box, track)

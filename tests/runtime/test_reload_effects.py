@@ -152,6 +152,8 @@ OTHER = {
     "notifications.phone.place": ("hall", LIMIT),
     "notifications.phone.above": (2, LIMIT),
     "notifications.phone.faster_than": ("50 km/h", RULE),
+    "notifications.phone.events": ["near_miss"],
+    "notifications.phone.attributes": {"colour": "red"},
     "notifications.phone.longer_than": ("2m", ZONE_RULE),
     "places.shop.doors": ([{"camera": "door", "line": "b"}], LIMIT),
     "places.shop.zones": ([{"camera": "door", "zone": "b"}], {"places": {"shop": ZONES}}),

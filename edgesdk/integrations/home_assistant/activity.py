@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 _seldom = ThrottledLogger(logging.getLogger(__name__))
 
-_MAX_EVENTS = 256
+_MAX_EVENTS = 2048  # well above one output's burst, which must not displace the others' events
 _EVENT_AGE_S = 30.0  # after a longer outage, a notification would mislead
 _VACANT_S = 3.0
 # A motion gate may hold all frames after an empty one, so that no second one confirms it.
@@ -144,7 +144,8 @@ class ActivityTracker:
     def _queue_events(
         self, camera: str, events: Sequence[ObjectEvent], view: FrameView | None
     ) -> None:
-        image = None if view is None else marked_copy(view, [event.box for event in events])
+        boxes = [box for event in events for box in event.boxes]
+        image = None if view is None else marked_copy(view, boxes)
         with self._lock:
             now_s = self._clock()
             unit = self._speed_unit()

@@ -2,25 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from edgesdk.graph.place import did_you_mean
-from edgesdk.integrations.notifications.rules import Rules
+from edgesdk.integrations.notifications.rules import Rules, wanted_values
 
 if TYPE_CHECKING:
     from edgesdk.config import NotificationConfig
     from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
 
 _MAX_LISTED = 8
+_NO_CLASSIFIER = "; give watch the parameter attributes, or call classify with settle=True"
+_KEYS = {"line": "lines", "events": "events"}
+_NOUNS = {"zones": "zone", "lines": "line", "events": "output of events"}
 
 
 class _Output(NamedTuple):
-    """Describes an output that follows a tracker.
+    """Describes an output that follows a tracker, or has events.
 
-    *key* is that under which a rule names it, ``zones`` or ``lines``, or empty. *classes* are those
-    of its objects, in lower case; None if a custom operator decides them. It *may_pause* if a
-    motion gate lets no frame through for as long as nothing moves.
+    *key* is that under which a rule names it, ``zones``, ``lines`` or ``events``, or empty.
+    *classes* are those of its objects, in lower case; None if a custom operator decides them. It
+    *may_pause* if a motion gate lets no frame through for as long as nothing moves. *attributes*
+    has the values of each by its name, all in lower case; None if they are unknown.
     """
 
     camera: str
@@ -29,6 +33,7 @@ class _Output(NamedTuple):
     classes: frozenset[str] | None
     has_ground: bool
     may_pause: bool
+    attributes: Mapping[str, frozenset[str]] | None
 
 
 def rule_warnings(rules: Rules, plans: Iterable[ExecutionPlan]) -> list[str]:
@@ -62,16 +67,20 @@ def _faults(rule: NotificationConfig, outputs: Sequence[_Output]) -> Iterator[st
         )
         return
 
-    for key, other_key in (("zones", "lines"), ("lines", "zones")):
+    for key, noun in _NOUNS.items():
         known = {output.name for output in outputs if output.key == key}
         for name in getattr(rule, key):
             if name in known:
                 continue
-            if any(output.name == name and output.key == other_key for output in outputs):
-                remedy = f"; it is a {other_key[:-1]}, so list it under {other_key}"
+            other_key = next((one.key for one in outputs if one.name == name and one.key), "")
+            if other_key:
+                article = "an" if other_key == "events" else "a"
+                remedy = f"; it is {article} {_NOUNS[other_key]}, so list it under {other_key}"
+            elif key == "events" and not known:
+                remedy = "; output a stream whose operator is annotated -> list[edge.Event]"
             else:
                 remedy = _nearest_name(name, known)
-            yield f".{key}: {name!r} never fires: none of its cameras has that {key[:-1]}{remedy}"
+            yield f".{key}: {name!r} never fires: none of its cameras has that {noun}{remedy}"
 
     for key in ("directions", "faster_than"):
         if getattr(rule, key) and not rule.lines and not any(one.key == "lines" for one in outputs):
@@ -81,12 +90,32 @@ def _faults(rule: NotificationConfig, outputs: Sequence[_Output]) -> Iterator[st
     yield from _threshold_faults(rule, selected)
 
     selected = selected or list(outputs)
+    yield from _attribute_faults(rule, outputs)
     if all(output.classes is not None for output in selected):
         watched = {label for output in selected for label in output.classes or ()}
         for name in rule.classes:
             if name.casefold() not in watched:
                 remedy = _nearest_class(name, watched)
                 yield f".classes: {name!r} never fires: its cameras do not watch for it{remedy}"
+
+
+def _attribute_faults(rule: NotificationConfig, outputs: Sequence[_Output]) -> Iterator[str]:
+    if any(output.attributes is None for output in outputs):
+        return
+    known: dict[str, set[str]] = {}
+    for output in outputs:
+        for name, values in (output.attributes or {}).items():
+            known.setdefault(name, set()).update(values)
+
+    for name, wanted in wanted_values(rule).items():
+        labels = known.get(name.casefold())
+        if labels is None:
+            remedy = _nearest_name(name, known) if known else _NO_CLASSIFIER
+            yield f".attributes: {name!r} never fires: no classifier settles it{remedy}"
+        for value in wanted if labels else ():
+            if labels and value.casefold() not in labels:
+                remedy = did_you_mean(value, labels) or f"; it has {_listed(labels)}"
+                yield f".attributes.{name}: {value!r} never fires: the model lacks it{remedy}"
 
 
 def _threshold_faults(rule: NotificationConfig, selected: Sequence[_Output]) -> Iterator[str]:
@@ -137,10 +166,28 @@ def _tracked_outputs(plan: ExecutionPlan) -> Iterator[_Output]:
             # A custom operator may give track ids to detections.
             if any(one.gives == "tracks" or one.custom is not None for one in chain):
                 last = chain[0]
-                key = "zones" if last.is_zone else "lines" if last.counts == "line" else ""
+                key = "zones" if last.is_zone else _KEYS.get(last.counts or "", "")
                 has_ground = key == "lines" and "ground" in last.params
                 may_pause = _may_pause(plan, plan.selectors[app, camera][name])
-                yield _Output(camera, name, key, _classes_of(chain), has_ground, may_pause)
+                traits = _classes_of(chain), has_ground, may_pause, _attributes_of(plan, chain)
+                yield _Output(camera, name, key, *traits)
+
+
+def _attributes_of(
+    plan: ExecutionPlan, chain: Sequence[PlannedOperator]
+) -> dict[str, frozenset[str]] | None:
+    """Returns the attributes that reach the end of *chain*, or None if it may have any."""
+    attributes = {}
+    for operator in chain:
+        if operator.custom is not None and operator.gives in ("tracks", "detections", "events"):
+            return None
+        if operator.kind == "settle":
+            card = plan.operators[operator.inputs[-1]].model
+            if card is None or card.heads:
+                return None
+            labels = frozenset(label.casefold() for label in card.labels.values())
+            attributes[operator.params["name"].casefold()] = labels
+    return attributes
 
 
 def _may_pause(plan: ExecutionPlan, selectors: Iterable[int]) -> bool:

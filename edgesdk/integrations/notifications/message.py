@@ -9,6 +9,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from edgesdk.graph.events import FieldValue, field_text
 from edgesdk.support.durations import format_seconds
 
 _LISTED_EARLIER = 5
@@ -19,14 +20,17 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True):
 
     *time* is local, with its UTC offset. *earlier* counts the notifications that it stands for
     besides its own. Only the event ``exceeded`` has a *place* and its *occupancy*. Only a rule with
-    ``longer_than`` gives *seconds*.
+    ``longer_than`` gives *seconds*. Only an application's own event, which is ``reported``, has an
+    *output*, *tracks* and *fields*. *attributes* is absent if there are none.
     """
 
     id: str = msgspec.field(default_factory=lambda: secrets.token_hex(16))
     rule: str
     node: str
     time: datetime
-    event: Literal["appeared", "entered", "crossed", "problem", "resolved", "exceeded", "test"]
+    event: Literal[
+        "appeared", "entered", "crossed", "reported", "problem", "resolved", "exceeded", "test"
+    ]
     camera: str | None = None
     title: str
     message: str
@@ -43,6 +47,10 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True):
     jpeg: bytes | None = None
     place: str | msgspec.UnsetType = msgspec.UNSET
     occupancy: int | msgspec.UnsetType = msgspec.UNSET
+    output: str | msgspec.UnsetType = msgspec.UNSET
+    tracks: list[int] | msgspec.UnsetType = msgspec.UNSET
+    fields: dict[str, FieldValue] | msgspec.UnsetType = msgspec.UNSET
+    attributes: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
 
 
 def local_time(unix_s: float) -> datetime:
@@ -52,6 +60,14 @@ def local_time(unix_s: float) -> datetime:
 def event_message(attributes: Mapping[str, Any], time: datetime) -> str:
     """Returns a sentence for the *attributes* of an object's event."""
     subject = (attributes["class"] or "object").capitalize()
+    if attributes["event_type"] == "reported":  # its label may have capitals of its own
+        subject = attributes["class"][:1].upper() + attributes["class"][1:]
+    if attributes.get("attributes"):
+        subject += f" ({_listed(attributes['attributes'])})"
+    if attributes["event_type"] == "reported":
+        fields = f" ({_listed(attributes['fields'])})" if attributes["fields"] else ""
+        return f"{subject} at {time:%H:%M:%S}{fields}"
+
     action = "detected"
     speed = ""
     if attributes["seconds"] is not None:
@@ -65,6 +81,10 @@ def event_message(attributes: Mapping[str, Any], time: datetime) -> str:
         if attributes["speed"] is not None:
             speed = f", at {attributes['speed']} {attributes['speed_unit']}"
     return f"{subject} {action} at {time:%H:%M:%S}{speed}"
+
+
+def _listed(values: Mapping[str, Any]) -> str:
+    return ", ".join(f"{name}: {field_text(value)}" for name, value in values.items())
 
 
 def _stay_text(seconds: float) -> str:

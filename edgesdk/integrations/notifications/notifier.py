@@ -41,7 +41,7 @@ from edgesdk.integrations.object_events import (
     NodeObjectEvents,
     ObjectEvent,
     ended_stays,
-    track_boxes,
+    tracks_in,
 )
 from edgesdk.integrations.problems import StreamName, camera_problems
 from edgesdk.runtime.accounting.problem_log import NODE_PREFIX, ProblemLog
@@ -66,7 +66,8 @@ _seldom = ThrottledLogger(log)
 
 _CHECK_S = 2.0
 _CLOSE_S = 0.2
-_MAX_UNENCODED = 64
+_MAX_UNENCODED = 64  # images of one rule
+_OWN_KEYS = "output", "tracks", "fields"
 _SETTLING_S = 120.0  # after a start, a problem of a place or a device takes this long to show again
 # In place of a camera's name, which has no colon.
 _POOL = ""
@@ -112,8 +113,7 @@ class Notifier:
         self.site_alarms = SiteAlarms(node.name if member is None else member.credentials.node_id)
         self._owed_ends: list[tuple[str, str]] = []  # by rule and subject
         self._problems = ProblemWatch(notified)
-        self._unencoded: deque[tuple[Notification, NDArray[np.uint8] | None]]
-        self._unencoded = deque(maxlen=_MAX_UNENCODED)
+        self._unencoded: deque[tuple[Notification, NDArray[np.uint8] | None]] = deque()
         self._loop = BackgroundLoop(
             "notifications",
             self._send_due,
@@ -232,7 +232,8 @@ class Notifier:
         events = self._events.update(record.app, camera, origin, result.values or {}, on_stay)
         delay = self._delays[record.app, camera]
 
-        due = delay.update(rules, events, track_boxes(origin), record.captured.mono_ns)
+        boxes, traits = tracks_in(origin, record.app)
+        due = delay.update(rules, events, boxes, record.captured.mono_ns, traits)
         if stay_rules:
             stays = self._long_stays.setdefault(camera, LongStays(camera, self._notified))
             now_ns = record.captured.mono_ns
@@ -252,18 +253,18 @@ class Notifier:
                 written_name = self._written_name(name)
                 alarm = self.place_alarms.alarm_for(notification, written_name, rule, config.place)
                 if alarm is not None:
-                    when_detailed(view, partial(self._hold, alarm, notification, view, event.box))
+                    when_detailed(view, partial(self._hold, alarm, notification, view, event.boxes))
             elif self._cooldowns.admit(name, rule, camera, time.monotonic_ns()):
-                when_detailed(view, partial(self._queue, notification, view, event.box))
+                when_detailed(view, partial(self._queue, notification, view, event.boxes))
 
     def _hold(
         self,
         alarm: Alarm,
         notification: Notification,
         view: FrameView | None,
-        box: list[float] | None,
+        boxes: Sequence[list[float] | None],
     ) -> None:
-        image = None if view is None else marked_copy(view, [box])
+        image = None if view is None else marked_copy(view, boxes)
         self.place_alarms.submit(alarm, partial(self._send_held, notification, image))
 
     def _send_held(self, notification: Notification, image: NDArray[np.uint8] | None) -> None:
@@ -296,6 +297,8 @@ class Notifier:
             speed=attributes["speed"],
             speed_unit=attributes["speed_unit"],
             seconds=attributes["seconds"],
+            attributes=attributes["attributes"] or msgspec.UNSET,
+            **{key: attributes[key] for key in _OWN_KEYS if attributes["output"] is not None},
         )
 
     def _title(self, camera: str) -> str:
@@ -305,9 +308,15 @@ class Notifier:
         return (config is not None and config.title.strip()) or camera or self._node.name
 
     def _queue(
-        self, notification: Notification, view: FrameView | None, box: list[float] | None
+        self,
+        notification: Notification,
+        view: FrameView | None,
+        boxes: Sequence[list[float] | None],
     ) -> None:
-        self._unencoded.append((notification, None if view is None else marked_copy(view, [box])))
+        # In a burst, a message rather loses its image than displace another rule's.
+        waiting = sum(one.rule == notification.rule for one, _ in self._unencoded.copy())
+        image = None if view is None or waiting >= _MAX_UNENCODED else marked_copy(view, boxes)
+        self._unencoded.append((notification, image))
         self._loop.wake()
 
     @property

@@ -38,7 +38,10 @@ def cooldown_key(name: str, rule: NotificationConfig, place: str, salt: str) -> 
     events = bool(rule.zones), bool(rule.lines or rule.directions), sorted(set(rule.directions))
     # Other rules have the same key as on a node of release 0.10.
     thresholds = [(bool(rule.faster_than), bool(rule.longer_than))] if rule.has_threshold else []
-    description = msgspec.json.encode((salt, name, rule.url, place, classes, events, *thresholds))
+    parts: list[object] = [salt, name, rule.url, place, classes, events, *thresholds]
+    if rule.events or rule.attributes:
+        parts.append((bool(rule.events), sorted(rule.attributes.items())))
+    description = msgspec.json.encode(parts)
     return hashlib.blake2b(description, digest_size=16).hexdigest()
 
 

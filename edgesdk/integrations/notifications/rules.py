@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from edgesdk.runtime.accounting.problem_log import ProblemLog
@@ -14,7 +16,7 @@ from edgesdk.support.time_units import SECOND
 
 if TYPE_CHECKING:
     from edgesdk.config import NotificationConfig
-    from edgesdk.integrations.object_events import ObjectEvent, TrackKey
+    from edgesdk.integrations.object_events import ObjectEvent, TrackKey, TrackTraits
 
 Rules = Mapping[str, "NotificationConfig"]
 
@@ -22,6 +24,8 @@ _TRACKED_NS = SECOND  # a detector's brief mistakes are shorter
 _PROBLEM_NS = 30 * SECOND  # a camera's reconnection is shorter
 _DETECTION_NS = 12 * SECOND  # a failing analysis takes nearly this long to show
 _FORGET_NS = 60 * SECOND  # longer than a tracker keeps a hidden track
+_MAX_UNMATCHED = 32  # of one track's events, which wait for a class or an attribute
+_RELABEL_NS = 3 * SECOND  # after an entry; a later label says nothing about it
 _JITTER_NS = SECOND // 20  # of capture times, so that five frames at 5 FPS make a second
 # Follows a rule's name in the log's entry that is open once a problem's new cause has been named.
 # No rule's name has a colon.
@@ -30,11 +34,38 @@ _CAUSE_SUFFIX = ":cause"
 
 def selects(rule: NotificationConfig, attributes: Mapping[str, Any]) -> bool:
     """Returns whether *rule* is about an object's event with these *attributes*."""
-    classes = [name.casefold() for name in rule.classes]
-    if rule.problems or (classes and (attributes["class"] or "").casefold() not in classes):
-        return False
+    return (
+        _has_place(rule, attributes)
+        and _has_class(rule, attributes["class"])
+        and _has_attributes(rule, attributes.get("attributes", {}))
+    )
 
+
+def wanted_values(rule: NotificationConfig) -> dict[str, tuple[str, ...]]:
+    """Returns the alternatives for each attribute of *rule*."""
+    given = rule.attributes.items()
+    return {name: (values,) if isinstance(values, str) else values for name, values in given}
+
+
+def _has_class(rule: NotificationConfig, label: str | None) -> bool:
+    return not rule.classes or (label or "").casefold() in map(str.casefold, rule.classes)
+
+
+def _has_attributes(rule: NotificationConfig, attributes: Mapping[str, str]) -> bool:
+    found = {name.casefold(): value.casefold() for name, value in attributes.items()}
+    for name, values in wanted_values(rule).items():
+        if found.get(name.casefold()) not in [value.casefold() for value in values]:
+            return False
+    return True
+
+
+def _has_place(rule: NotificationConfig, attributes: Mapping[str, Any]) -> bool:
+    """Returns whether *rule* is about events of this type, at this zone, line or output."""
+    if rule.problems:
+        return False
     is_about_lines = bool(rule.lines or rule.directions or rule.faster_than)
+    if attributes["event_type"] == "reported":
+        return attributes["output"] in rule.events
     if attributes["event_type"] == "entered":
         is_long = rule.longer_than is None or attributes["seconds"] * SECOND > rule.longer_than
         return attributes["zone"] in rule.zones and is_long
@@ -42,7 +73,7 @@ def selects(rule: NotificationConfig, attributes: Mapping[str, Any]) -> bool:
         has_line = not rule.lines or attributes["line"] in rule.lines
         has_direction = not rule.directions or attributes["direction"] in rule.directions
         return is_about_lines and has_line and has_direction and _is_fast(rule, attributes)
-    return not rule.zones and not is_about_lines
+    return not rule.zones and not rule.events and not is_about_lines
 
 
 def _is_fast(rule: NotificationConfig, attributes: Mapping[str, Any]) -> bool:
@@ -84,16 +115,25 @@ class Cooldowns:
         return True
 
 
+class _Waiting(NamedTuple):
+    """Holds an *event* of *since_ns*, and the *rule* of this *name* as it was then."""
+
+    name: str
+    rule: NotificationConfig
+    event: ObjectEvent
+    since_ns: int
+
+
 @dataclass
 class _Track:
     seen_ns: int
     tracked_ns: int = 0
-    waiting: list[tuple[str, ObjectEvent]] = field(default_factory=list)  # with their rules
+    waiting: list[_Waiting] = field(default_factory=list)
 
 
 class EventDelay:
     """Holds the events of one application on one camera back, until their objects have been
-    tracked for long enough. Not thread-safe."""
+    tracked for long enough, and have a rule's class and attributes. Not thread-safe."""
 
     def __init__(self) -> None:
         self._tracks: dict[TrackKey, _Track] = {}
@@ -105,9 +145,10 @@ class EventDelay:
         events: Sequence[ObjectEvent],
         boxes: Mapping[TrackKey, list[float]],
         capture_ns: int,
+        traits: Mapping[TrackKey, TrackTraits] = MappingProxyType({}),
     ) -> list[tuple[str, ObjectEvent]]:
-        """Takes a frame's new *events* and the *boxes* of its tracks. Returns the events that are
-        due, each with the name of its rule and with its box in this frame."""
+        """Takes a frame's new *events*, and the *boxes* and *traits* of its tracks. Returns the
+        events that are due, each with the name of its rule and with its boxes in this frame."""
         for key in boxes:
             track = self._tracks.setdefault(key, _Track(capture_ns))
             if track.seen_ns == self._previous_ns:  # the time for which it was lost does not count
@@ -115,35 +156,81 @@ class EventDelay:
             track.seen_ns = capture_ns
         self._previous_ns = capture_ns
 
-        for event in events:
-            track = self._tracks.setdefault(event.track, _Track(capture_ns))
-            for name, rule in rules.items():
-                if rule.longer_than is None and selects(rule, event.attributes):
-                    track.waiting.append((name, event))
-
         due = []
+        for event in events:
+            for name, rule in rules.items():
+                if rule.longer_than is not None or not _has_place(rule, event.attributes):
+                    continue
+                if _is_own(event) and selects(rule, event.attributes):
+                    due.append((name, event))
+                elif not _is_own(event) or event.attributes["tracks"]:
+                    track = self._tracks.setdefault(event.track, _Track(capture_ns))
+                    track.waiting.append(_Waiting(name, rule, event, capture_ns))
+
         for key, track in list(self._tracks.items()):
             if abs(capture_ns - track.seen_ns) > _FORGET_NS:
                 del self._tracks[key]
             elif track.waiting:
-                due += [(n, e._replace(box=boxes.get(key))) for n, e in _take_due(track, rules)]
+                for name, event in _take_due(track, rules, traits):
+                    others = [boxes.get(other) for other in event.other_tracks]
+                    due.append((name, event._replace(box=boxes.get(key), other_boxes=others)))
         return due
 
 
-def _take_due(track: _Track, rules: Rules) -> list[tuple[str, ObjectEvent]]:
+def _is_own(event: ObjectEvent) -> bool:
+    return bool(event.attributes["event_type"] == "reported")
+
+
+def _take_due(
+    track: _Track, rules: Rules, traits: Mapping[TrackKey, TrackTraits]
+) -> list[tuple[str, ObjectEvent]]:
     due = []
     waiting = []
-    for name, event in track.waiting:
-        if name not in rules:  # a reload has removed it
+    unmatched: deque[_Waiting] = deque(maxlen=_MAX_UNMATCHED)
+    for entry in track.waiting:
+        rule = rules.get(entry.name)
+        # A reload that removes or widens a rule must not report what has happened before it.
+        if rule is None or (rule != entry.rule and not selects(entry.rule, entry.event.attributes)):
             continue
+        event = _with_attributes(entry.event, traits)
+        if event.track in traits and (label := _late_label(entry, track, traits[event.track])):
+            event = event._replace(attributes=event.attributes | {"class": label})
+
         # The fastest cars are in view for the shortest time, and only a real track has a speed.
-        after_ns = 0 if rules[name].faster_than else rules[name].after
-        if track.tracked_ns + _JITTER_NS >= (_TRACKED_NS if after_ns is None else after_ns):
-            due.append((name, event))
+        after_ns = 0 if rule.faster_than or _is_own(event) else rule.after
+        if not selects(rule, event.attributes):
+            unmatched.append(entry._replace(event=event))
+        elif track.tracked_ns + _JITTER_NS >= (_TRACKED_NS if after_ns is None else after_ns):
+            due.append((entry.name, event))
         else:
-            waiting.append((name, event))
-    track.waiting = waiting
+            waiting.append(entry._replace(event=event))
+    track.waiting = [*waiting, *unmatched]
     return due
+
+
+def _with_attributes(event: ObjectEvent, traits: Mapping[TrackKey, TrackTraits]) -> ObjectEvent:
+    """Returns *event* with the attributes of its tracks that have settled since."""
+    for key in (event.track, *event.other_tracks):
+        if key in traits:
+            attributes = traits[key].attributes | event.attributes["attributes"]
+            event = event._replace(attributes=event.attributes | {"attributes": attributes})
+    return event
+
+
+def _late_label(entry: _Waiting, track: _Track, traits: TrackTraits) -> str:
+    """Returns the class of its rule that an operator has given the track since its event, if any.
+
+    A label may also describe a moment, such as "at red". So a crossing keeps its class, and so does
+    an older track that an operator had labelled already.
+    """
+    event_type, label = (entry.event.attributes[key] for key in ("event_type", "class"))
+    is_recent = event_type == "entered" and track.seen_ns - entry.since_ns <= _RELABEL_NS
+    is_undecided = label == traits.tracker_label or track.tracked_ns <= _TRACKED_NS
+    if _has_class(entry.rule, label) or not is_undecided:
+        return ""
+    if event_type != "appeared" and not is_recent:
+        return ""
+    return next((late for late in traits.labels if _has_class(entry.rule, late)), "")
 
 
 class ProblemChange(NamedTuple):

@@ -33,6 +33,7 @@ _Zone = Annotated[str, Meta(max_length=100)]
 # Release 0.10 ignores unknown keys, so it would apply a rule about speeds or stays to all objects.
 # Such rules travel under a key that it ignores as a whole.
 _THRESHOLD_RULES = "threshold_notifications"
+_EVENT_RULES = "event_notifications"  # likewise for release 0.11, with events and attributes
 
 
 class CameraEntry(msgspec.Struct, frozen=True, kw_only=True):
@@ -189,7 +190,9 @@ def encode_entry(entry: CameraEntry) -> bytes:
     """Returns *entry* as MessagePack. Raises TypeError for parameters that are not plain data."""
     table = without_defaults(entry)
     for name, rule in entry.notifications.items():
-        if rule.has_threshold:
+        if rule.events or rule.attributes:
+            table.setdefault(_EVENT_RULES, {})[name] = table["notifications"].pop(name)
+        elif rule.has_threshold:
             table.setdefault(_THRESHOLD_RULES, {})[name] = table["notifications"].pop(name)
     return msgspec.msgpack.encode(table)
 
@@ -198,8 +201,9 @@ def decode_entry(blobs: Mapping[str, bytes], digest: str) -> CameraEntry:
     """Reads the entry *digest* among *blobs*. Raises MalformedMessage."""
     try:
         table: Any = msgspec.msgpack.decode(blobs.get(digest, b""))
-        if _THRESHOLD_RULES in table:
-            table["notifications"] = table.get("notifications", {}) | table[_THRESHOLD_RULES]
+        for key in (_THRESHOLD_RULES, _EVENT_RULES):
+            if key in table:
+                table["notifications"] = table.get("notifications", {}) | table[key]
         return msgspec.convert(table, CameraEntry, dec_hook=read_value)
     except (msgspec.MsgspecError, ValueError, TypeError, RecursionError):
         # The decoder's message could quote a password.

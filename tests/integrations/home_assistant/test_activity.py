@@ -106,6 +106,21 @@ def test_each_object_has_one_event_of_each_type(watched, apps):
     assert events_of(run) == []
 
 
+@edge.operator(version=1)
+def every_car(tracks: edge.Detections) -> list[edge.Event]:
+    return [edge.Event("car seen", [track], {"lane": 2}) for track in tracks.track_ids]
+
+
+@edge.app
+def reporting(camera: edge.Camera):
+    return {"sights": camera.detect("any").track().apply(every_car)}
+
+
+def test_each_own_event_is_sent_with_its_fields(watched):
+    events = events_of(watched([[CAR]] * 4, reporting), "event_type", "class", "output", "fields")
+    assert events == [("reported", "car seen", "sights", {"lane": 2})] * 4
+
+
 def test_a_slow_pan_reports_a_walker_but_not_the_parked_car_that_it_shows(watched):
     world = cv2.resize(np.random.default_rng(1).integers(0, 160, (40, 70, 3), np.uint8), (420, 240))
     offsets = [0] * 12 + [*range(30)]
