@@ -1,5 +1,6 @@
 """Events, Recordings and Counts while a node records and restarts, and while requests fail."""
 
+import csv
 import re
 from contextlib import ExitStack, closing, contextmanager
 from datetime import date, datetime, timedelta, timezone
@@ -12,6 +13,7 @@ from edgesdk.history.store.frame_annotations import read_verdicts
 from edgesdk.support.listen import free_port
 from tests.browser.conftest import assert_fits
 from tests.history.counts.test_values import store_road
+from tests.history.reporting import NOTE, results_of_road, store_results
 from tests.history.scenes import record, seen, store_tracks
 from tests.history.stored import SECOND
 from tests.history.web_nodes import START
@@ -168,7 +170,29 @@ def test_counts_and_events_show_speeds_origins_and_stays(tabs, shop):
     assert_fits(page)
     with page.expect_download() as download:
         page.get_by_role("link", name="Download CSV").click()
-    assert download.value.path().read_text().splitlines()[1].endswith(",bay,,,130.0,bay: 130.0")
+    assert download.value.path().read_text().splitlines()[1].endswith(",bay,,,130.0,bay: 130.0,,,")
+
+
+def test_counts_and_events_show_own_events_and_attributes_as_text(tabs, shop, tmp_path):
+    store_results(shop.history / "lane", results_of_road(tmp_path), START)
+    page = tabs.open("phone")
+    page.goto(f"{shop.url}/counts?camera=lane&days=3")
+    gate = page.locator(".counter", has_text="lane: gate")
+    expect(gate.get_by_role("row", name="car colour red 1 0")).to_be_visible()
+    expect(page.locator(".counter", has_text="lane: near_miss")).to_contain_text("close call")
+    assert_fits(page)
+
+    page.goto(f"{shop.url}/events?camera=lane")
+    page.get_by_label("Output", exact=True).fill("near_miss")
+    page.get_by_label("Attribute").fill("colour=red")
+    press(page, "Refresh")
+    details = ["colour: red", "metres: 1.2", f"note: {NOTE}", "fast: true"]
+    expect(page.locator(".event .zones span")).to_have_text(details)
+    assert_fits(page)
+    with page.expect_download() as download:
+        page.get_by_role("link", name="Download CSV").click()
+    (row,) = csv.DictReader(download.value.path().read_text().splitlines())
+    assert (row["fields.note"], row["attributes.colour"]) == (f"'{NOTE}", "red")
 
 
 def test_steps_cross_a_gap_and_a_reload_keeps_the_position(tabs, shop):

@@ -46,7 +46,7 @@ export function adoptTrackIds(operators, stored) {
 export const describe = (label, score, track) => (track === null ? `${label} ${score.toFixed(2)}` : `${label} #${track}`);
 
 // Returns the boxes at a time, from the response of /past/CAMERA/boxes.
-// Tracks move evenly between the analysed frames. subject ({ app, track }) is marked, and comes first.
+// Tracks move evenly between the analysed frames. subject ({ app, track, tracks }) is marked, and comes first.
 export function boxesAt(overlay, ms, subject = null) {
   const found = new Map(); // applications that share a detector have equal boxes
   for (const [app, frames] of Object.entries(overlay)) {
@@ -59,7 +59,7 @@ export function boxesAt(overlay, ms, subject = null) {
       const box = [x1, y1, x2, y2];
       const target = track !== null && until - since <= HOLD_MS && later.find((other) => other.at(-1) === track);
       const moved = target ? box.map((value, at) => value + (target[at] - value) * share) : box;
-      const isSubject = subject?.app === app && subject.track === track;
+      const isSubject = subject?.app === app && (subject.track === track || Boolean(subject.tracks?.includes(track)));
       if (found.get(String(box))?.isSubject || (track === null && found.has(String(box)))) continue;
       found.set(String(box), { box: moved, text: describe(label, score, track), track, isSubject });
     }

@@ -22,7 +22,7 @@ import { keepingPlace } from "/shared/user_work.js";
  * @property {string} camera
  * @property {string} title
  * @property {string} name
- * @property {"line" | "zone"} kind
+ * @property {"line" | "zone" | "events"} kind
  * @property {Figures} today
  * @property {Figures} total
  * @property {Figures} previous_total
@@ -59,6 +59,7 @@ const DAY_MS = 86400000;
 const WEEK_MS = 7 * DAY_MS;
 const MAX_DAYS = 1900;
 const MAX_MISSING_SHARE = 0.05; // of a period that is compared, so that a restart does not exclude a day
+const COUNTED = { line: "in", zone: "entered", events: "reported" };
 const FIELD_NAMES = ["from", "to", "step", "camera"];
 
 const byId = (/** @type {string} */ id) => /** @type {HTMLElement} */ (document.getElementById(id));
@@ -113,9 +114,9 @@ function marksText(figures) {
  */
 function figuresText(counter, figures) {
   const directions = (/** @type {(number | null)[]} */ [inward, outward]) =>
-    counter.kind === "line" ? `${countText(inward)} in, ${countText(outward)} out` : `${countText(inward)} entered`;
+    counter.kind === "line" ? `${countText(inward)} in, ${countText(outward)} out` : `${countText(inward)} ${COUNTED[counter.kind]}`;
   const classes = Object.entries(figures.classes);
-  const details = classes.length > 1 ? classes.map(([name, counts]) => `${name || "unknown"}: ${directions(counts)}`) : [];
+  const details = classes.length > 1 || counter.kind === "events" ? classes.map(([name, counts]) => `${name || "unknown"}: ${directions(counts)}`) : [];
   const notes = [...details, marksText(figures)].filter(Boolean).join("; ");
   if (figures.in === null) return notes || "before the first stored result";
   return directions([figures.in, figures.out]) + (notes && ` (${notes})`);
@@ -181,7 +182,7 @@ function totalsOf(counter, shown) {
   const groups = [[counter.today, "today"]];
   if (shown.from !== shown.today) groups.push([counter.total, "this period"]);
   for (const [figures, caption] of groups) {
-    totals.append(figure(countText(figures.in), `${counter.kind === "line" ? "in" : "entered"} ${caption}`));
+    totals.append(figure(countText(figures.in), `${COUNTED[counter.kind]} ${caption}`));
     if (counter.kind === "line") totals.append(figure(countText(figures.out), `out ${caption}`));
   }
   totals.append(...weeklyChange(counter, shown));
@@ -214,7 +215,7 @@ function cardOf(counter, shown, axis) {
   const card = element("article", "counter");
   card.dataset.key = key;
   card.append(heading, totalsOf(counter, shown), element("p", "unreliable", doubts && `${doubts[0].toUpperCase()}${doubts.slice(1)}.`), chart, reading);
-  card.append(...valueTables(counter.name, counter.total, shown.speed_unit));
+  card.append(...valueTables(counter.name, counter.total, shown.speed_unit, counter.kind === "line"));
   return [card, () => drawCounts(chart, { ...counter, key }, axis, showPeriod)];
 }
 

@@ -1,4 +1,4 @@
-// The movements, speeds and stays in a card of the page Counts.
+// The movements, attributes, speeds and stays in a card of the page Counts.
 
 import { element } from "/common.js";
 
@@ -16,6 +16,7 @@ import { element } from "/common.js";
  * @property {Record<string, Record<string, [number, number]>>} [origins]
  * @property {Record<string, Distribution>} [speeds]
  * @property {Record<string, Distribution>} [stays]
+ * @property {Record<string, Record<string, Record<string, [number, number]>>>} [attributes] By name and value.
  */
 
 /** @typedef {(value: number) => string} Format */
@@ -60,6 +61,8 @@ export function valuesText(values, speedUnit) {
     const parts = Object.entries(origins).filter(([line]) => line).map(([line, [inward, outward]]) => `${numberText(inward + outward)} from ${line}`);
     if (parts.length) sentences.push(` Movements of ${className(label)}: ${parts.join(", ")}.`);
   }
+  const attributes = attributeRows(values).map(([label, name, value, inward, outward]) => `${numberText(inward + outward)} ${label} with ${name} ${value}`);
+  if (attributes.length) sentences.push(` Attributes: ${attributes.join(", ")}.`);
   const [noun, distributions, format] = distributionsOf(values, speedUnit);
   for (const [label, one] of distributions) {
     const lacking = one.count && one.without_value ? `; ${numberText(one.without_value)} without a value` : "";
@@ -69,23 +72,50 @@ export function valuesText(values, speedUnit) {
 }
 
 /**
+ * @param {Values} values
+ * @returns {[string, string, string, number, number][]} Class, attribute, value, in and out.
+ */
+function attributeRows(values) {
+  /** @type {[string, string, string, number, number][]} */
+  const rows = [];
+  for (const [label, byName] of Object.entries(values.attributes ?? {})) {
+    for (const [name, byValue] of Object.entries(byName)) {
+      for (const [value, counts] of Object.entries(byValue)) {
+        if (counts.some(Boolean)) rows.push([className(label), name, value || "(unsure)", ...counts]);
+      }
+    }
+  }
+  return rows;
+}
+
+/**
+ * @param {string} caption
+ * @param {string[]} headings Three of texts, and then those of numbers.
+ * @param {(string | number)[][]} rows
+ */
+function countTable(caption, headings, rows) {
+  const row = (/** @type {string} */ tag, /** @type {(string | number)[]} */ values) => {
+    const cells = element("tr");
+    cells.append(...values.slice(0, headings.length).map((value, column) => element(tag, column > 2 ? "number" : "", value.toLocaleString("en"))));
+    return cells;
+  };
+  const table = element("table");
+  table.append(element("caption", "", caption), row("th", headings), ...rows.map((values) => row("td", values)));
+  return table;
+}
+
+/**
  * @param {string} name The line that was crossed.
  * @param {NonNullable<Values["origins"]>} origins
  */
 function movementTable(name, origins) {
-  const row = (/** @type {string} */ tag, /** @type {string[]} */ texts) => {
-    const cells = element("tr");
-    cells.append(...texts.map((text, column) => element(tag, column > 2 ? "number" : "", text)));
-    return cells;
-  };
-  const table = element("table");
-  table.append(element("caption", "", "Movements"), row("th", ["From", "To", "Class", "In", "Out"]));
+  const rows = [];
   for (const [label, byLine] of Object.entries(origins)) {
     for (const [line, counts] of Object.entries(byLine)) {
-      if (counts.some(Boolean)) table.append(row("td", [line || "no origin", name, className(label), ...counts.map(numberText)]));
+      if (counts.some(Boolean)) rows.push([line || "no origin", name, className(label), ...counts]);
     }
   }
-  return table;
+  return countTable("Movements", ["From", "To", "Class", "In", "Out"], rows);
 }
 
 /**
@@ -116,10 +146,12 @@ function histogramTable(title, distribution, format) {
  * @param {string} name
  * @param {Values} total
  * @param {string} speedUnit
+ * @param {boolean} hasDirections
  */
-export function valueTables(name, total, speedUnit) {
+export function valueTables(name, total, speedUnit, hasDirections) {
   const area = element("div", "values");
   if (total.origins) area.append(movementTable(name, total.origins));
+  if (total.attributes) area.append(countTable("Attributes", ["Class", "Attribute", "Value", ...(hasDirections ? ["In", "Out"] : ["Count"])], attributeRows(total)));
   const [noun, distributions, format] = distributionsOf(total, speedUnit);
   for (const [label, one] of distributions) area.append(histogramTable(`${noun} of ${className(label)}`, one, format));
   return area.childElementCount ? [area] : [];

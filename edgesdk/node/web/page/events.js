@@ -1,4 +1,4 @@
-// The events page: the cluster's tracks and line crossings, with filters that are kept in the URL.
+// The events page: the cluster's tracks, line crossings and applications' own events, with filters that are kept in the URL.
 
 import { element, showNavigation } from "/common.js";
 import { stayText } from "/counts_values.js";
@@ -18,7 +18,7 @@ const DAY_AND_TIME = { month: "short", day: "numeric", hour: "numeric", minute: 
 const IDENTITY_NOTE = "These events possibly show the same person. They are matched by appearance, which is often wrong in a crowd.";
 const EMPTY = {
   history: ["No results are stored", 'Events come from stored results. Add a [history] table with a path to the configuration, and keep = "7d" to each camera that is to be recorded.'],
-  events: ["No events yet", "An event is a tracked object or a line crossing. An application produces them if it returns the output of track(), count(), zone_count(), dwell() or line_count()."],
+  events: ["No events yet", "An event is a tracked object or a line crossing. An application produces them if it returns the output of track(), count(), zone_count(), dwell() or line_count(), or its own events."],
   match: ["No matching events", "Change or clear the filters. A camera has events only if an application tracks or counts its objects."],
   indexed: ["No indexed events", "No indexed event passes the filters. A camera is searched if it has keep and search = true."],
   answer: ["No events to show", "No node with stored results answered."],
@@ -33,7 +33,7 @@ const loader = new Poller(loadPage);
 let applied = {}; // the filters of the displayed list
 let next = null; // the position of the next page, or the limit of the next search by description
 let day = null; // { name, list } of the last event
-const suggestions = { label: new Set(), zone: new Set() };
+const suggestions = { label: new Set(), zone: new Set(), output: new Set(), attribute: new Set() };
 const notes = new Set();
 
 function filters() {
@@ -42,6 +42,7 @@ function filters() {
   return {
     q, camera: fields.camera.value, label: fields.label.value.trim(), zone: fields.zone.value, kind: q ? "" : fields.kind.value,
     place: fields.place.value, identity: fields.identity.value,
+    output: q ? "" : fields.output.value.trim(), attribute: fields.attribute.value.trim(),
     faster_than: q ? "" : fields.faster_than.value.trim(), longer_than: q ? "" : fields.longer_than.value.trim(),
     from: timeOf(fields.from, 0), to: timeOf(fields.to, MINUTE), // the last minute is included
   };
@@ -51,7 +52,7 @@ function restoreFilters() {
   const given = new URLSearchParams(location.search);
   if (given.get("camera")) fields.camera.add(new Option(given.get("camera")));
   if (given.get("place")) fields.place.add(new Option(given.get("place"), given.get("place")));
-  for (const name of ["q", "camera", "place", "label", "zone", "identity", "kind", "faster_than", "longer_than"]) fields[name].value = given.get(name) ?? "";
+  for (const name of ["q", "camera", "place", "label", "zone", "identity", "kind", "output", "attribute", "faster_than", "longer_than"]) fields[name].value = given.get(name) ?? "";
   for (const [name, extra] of [["from", 0], ["to", MINUTE]]) {
     const ms = Number(given.get(name));
     if (ms > 0 && ms < 2 ** 42) fields[name].value = inputTime(ms - extra).slice(0, 16);
@@ -75,10 +76,11 @@ function offerChoices(page) {
   const sorted = [...titles].sort(([, a], [, b]) => a.localeCompare(b, [], { numeric: true }));
   fields.camera.replaceChildren(fields.camera.options[0], ...sorted.map(([name, title]) => new Option(title, name)));
   fields.camera.value = chosen;
-  for (const [name, values] of [["label", page.labels], ["zone", page.zones]]) {
+  for (const [name, values] of [["label", page.labels], ["zone", page.zones], ["output", page.outputs ?? []], ["attribute", page.attributes ?? []]]) {
     for (const value of values) suggestions[name].add(value);
     fields[name].list.replaceChildren(...[...suggestions[name]].sort().map((value) => new Option(value, value)));
   }
+  for (const name of ["output", "attribute"]) fields[name].parentElement.hidden = !suggestions[name].size && !fields[name].value;
 }
 
 const absentNotes = (page) => Object.entries(page.absent).map(([node, why]) => `Events of node ${node} are missing: ${why}.`);
@@ -97,6 +99,9 @@ function durationOf(event) {
   return (ms ? duration(ms) : "1 frame").replaceAll(" ", "\u00a0");
 }
 
+const valueText = (value) => (typeof value === "number" ? String(Number(value.toPrecision(Math.abs(value) < 1e5 ? 6 : 16))) : value);
+const valuesOf = (event) => [event.attributes, event.fields].flatMap(Object.entries).map(([name, value]) => `${name}: ${valueText(value)}`);
+
 // Returns a crossing's origin and speed, or a track's zones with its stays.
 function detailsOf(event, page) {
   const details = event.zones.map((zone) => (Object.hasOwn(event.stays, zone) ? `${zone}: ${stayText(Number(event.stays[zone].toFixed(1)))}` : zone));
@@ -107,8 +112,10 @@ function detailsOf(event, page) {
 
 function summaryOf(event, page) {
   const name = `${event.label || "object"} #${event.track}`;
-  if (event.kind === "crossing") return [`${name} crossed ${event.output}${directionOf(event)}`, ...detailsOf(event, page)].join(", ");
-  return `${name}, ${durationOf(event)}${event.zones.length ? `, entered ${detailsOf(event, page).join(", ")}` : ""}`;
+  const tracks = event.tracks.length ? ` of ${event.tracks.map((track) => `#${track}`).join(", ")}` : "";
+  if (event.kind === "event") return [`${event.label}${tracks} in ${event.output}`, ...valuesOf(event)].join(", ");
+  if (event.kind === "crossing") return [`${name} crossed ${event.output}${directionOf(event)}`, ...detailsOf(event, page), ...valuesOf(event)].join(", ");
+  return [`${name}, ${durationOf(event)}${event.zones.length ? `, entered ${detailsOf(event, page).join(", ")}` : ""}`, ...valuesOf(event)].join(", ");
 }
 
 function thumbnail(event, source) {
@@ -120,11 +127,12 @@ function thumbnail(event, source) {
       image.remove();
       area.firstChild.textContent = "No preview";
     });
-    loadThumbnail(image, cameraAddress(source, `thumbnails/${Math.round(event.best_us / 1000)}.jpg`, { box: event.box?.join(",") }));
+    const outlines = event.boxes.map((box) => `&outline=${box.join(",")}`).join("");
+    loadThumbnail(image, cameraAddress(source, `thumbnails/${Math.round(event.best_us / 1000)}.jpg`, { box: event.box?.join(",") }) + outlines);
     area.append(image);
   }
-  const badge = element("span", "badge", event.kind === "crossing" ? directionOf(event) : durationOf(event));
-  if (event.kind === "crossing") badge.prepend(element("span", "name", `crossed ${event.output}`));
+  const badge = element("span", "badge", event.kind === "track" ? durationOf(event) : directionOf(event));
+  if (event.kind !== "track") badge.prepend(element("span", "name", event.kind === "event" ? event.output : `crossed ${event.output}`));
   area.append(badge);
   return area;
 }
@@ -140,7 +148,7 @@ function card(event, page) {
   second.append(element("span", "quiet", namesNode ? `${nameOf(source)} · ${event.node}` : nameOf(source)));
   const button = Object.assign(element("button", "event"), { type: "button", title: `${summaryOf(event, page)}; application ${event.app}` });
   button.append(thumbnail(event, source), first, second);
-  const details = detailsOf(event, page);
+  const details = [...detailsOf(event, page), ...valuesOf(event)];
   if (details.length) {
     const zones = element("span", "zones");
     zones.append(...details.map((detail) => element("span", "", detail)));
@@ -149,7 +157,7 @@ function card(event, page) {
   button.addEventListener("click", () => open(event, source, page));
   const item = element("li");
   item.append(button);
-  if (event.box && (event.video === "recorded" || event.is_wrong)) item.append(markTools(event));
+  if (event.box && event.kind !== "event" && (event.video === "recorded" || event.is_wrong)) item.append(markTools(event));
   return item;
 }
 
@@ -158,12 +166,12 @@ function open(event, source, page) {
   byId("about").textContent = summaryOf(event, page);
   byId("timeline").href = address("/past", { node: source.node, camera: source.camera, at: Math.round(start) });
   byId("related").replaceChildren(...relatedLinks(event, page));
-  byId("marking").replaceChildren(event.video === "recorded" ? markTools(event) : "");
+  byId("marking").replaceChildren(event.video === "recorded" && event.kind !== "event" ? markTools(event) : "");
   byId("event").showModal();
   history.pushState({ isEventOpen: true }, ""); // so that Back closes it
   pauseThumbnails(true);
   if (event.video === "recorded") {
-    const line = event.kind === "crossing" ? `${event.app}.${event.output}` : "";
+    const line = event.kind !== "track" ? `${event.app}.${event.output}` : "";
     player.open({ ...source, subject: event.box && event, line }, start, end);
     byId("look").focus();
   } else if (event.video === "private") {
@@ -250,7 +258,7 @@ function search() {
   applied = filters();
   history.replaceState(null, "", address("/events", applied));
   byId("csv").href = address("/past/events.csv", { ...applied, tz: Intl.DateTimeFormat().resolvedOptions().timeZone });
-  byId("csv").hidden = fields.kind.disabled = fields.faster_than.disabled = fields.longer_than.disabled = Boolean(applied.q);
+  byId("csv").hidden = fields.kind.disabled = fields.output.disabled = fields.faster_than.disabled = fields.longer_than.disabled = Boolean(applied.q);
   form.querySelector("[type=reset]").hidden = !Object.values(applied).some(Boolean);
   byId("empty").hidden = byId("more").hidden = true;
   byId("events").replaceChildren();

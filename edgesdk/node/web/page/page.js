@@ -44,6 +44,11 @@ function numbers(output) {
   return Object.entries(output).filter(([, value]) => typeof value === "number");
 }
 
+function lastEventText(output, { label, fields, utc_ms: ms }) {
+  const values = Object.entries(fields).map(([name, value]) => `, ${name}: ${typeof value === "number" ? number.format(value) : value}`);
+  return `Last of ${output}: ${label} at ${new Date(ms).toLocaleString([], { dateStyle: "short", timeStyle: "medium" })}${values.join("")}`;
+}
+
 function showApplication(name, counted) {
   const section = copy("app");
   const rung = counted.rung && !counted.models?.length ? ` · degraded: rung ${counted.rung}, accuracy ${number.format(100 * counted.accuracy)} %` : "";
@@ -55,6 +60,7 @@ function showApplication(name, counted) {
       figure.append(element("b", "", number.format(count)), element("span", "", `${output} ${field}`));
       outputs.append(figure);
     }
+    if (value?.type === "reported_events" && value.last) outputs.after(element("p", "quiet", lastEventText(output, value.last)));
   }
   if (counted.counts_unreliable) {
     const remedy = counted.counts_unreliable.includes("FPS") ? " Raise the frame rate or add capacity." : "";

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timezone, tzinfo
 from typing import Any
 from zoneinfo import ZoneInfo
 
+from msgspec.json import encode
 from starlette.concurrency import run_in_threadpool
 from starlette.requests import Request
 from starlette.responses import Response
@@ -21,8 +22,21 @@ from edgesdk.support.web.views import HistoryView
 
 _CSV_PAGE_ROWS = 5000
 _MAX_CSV_ROWS = 100_000
-_QUERY_KEYS = ("camera", "place", "label", "zone", "identity", "kind", "limit")
+_QUERY_KEYS = (
+    "camera",
+    "place",
+    "label",
+    "zone",
+    "identity",
+    "kind",
+    "output",
+    "attribute",
+    "limit",
+)
 _LIMIT_KEYS = ("faster_than", "longer_than")
+_TABLES = "attributes", "fields"
+_MAX_OWN_COLUMNS = 100
+_Column = tuple[str, str]  # one of those tables, and a name in it
 _COLUMNS = ("start", "time_zone", "duration_s", "node", "camera", "title", "class", "event")
 _DETAILS = ("direction", "track", "score", "application", "output", "zones")
 
@@ -32,12 +46,13 @@ def event_routes(history: HistoryView) -> list[Route]:
 
     @reporting
     async def events(request: Request) -> Response:
-        """Returns the tracks and line crossings of the whole cluster, newest first, and in
+        """Returns the tracks, crossings and own events of the whole cluster, newest first, and in
         ``absent`` the nodes that did not answer. Filters: ``camera=``, ``label=``, ``zone=`` (one
-        of an event's ``zones``), ``kind=`` (``track`` or ``crossing``), and ``from=`` and ``to=``
-        in milliseconds since the Unix epoch. ``limit=`` is the page size, 50 by default. Until
-        ``next`` is null, pass it as ``before=`` for the following page; a slow search returns short
-        pages. ``missing`` lists the periods in which an absent node ran a shared camera.
+        of an event's ``zones``), ``kind=`` (``track``, ``crossing`` or ``event``), ``output=``,
+        ``attribute=`` (such as ``colour=red``), and ``from=`` and ``to=`` in milliseconds since the
+        Unix epoch. ``limit=`` is the page size, 50 by default. Until ``next`` is null, pass it as
+        ``before=`` for the following page; a slow search returns short pages. ``missing`` lists the
+        periods in which an absent node ran a shared camera.
         ``place=`` selects the cameras with that place, and ``identity=`` the events with that
         identity. ``faster_than=`` takes a speed such as ``50km/h``, and ``longer_than=`` a stay
         such as ``2m``. An event's ``speed`` is in metres per second, and its ``stays`` in seconds.
@@ -59,24 +74,29 @@ def event_routes(history: HistoryView) -> list[Route]:
     async def events_csv(request: Request) -> Response:
         """Returns up to 100,000 events as CSV for spreadsheets, with the filters of
         ``/past/events``: ``camera=``, ``place=``, ``label=``, ``zone=``, ``identity=``, ``kind=``,
-        ``faster_than=``, ``longer_than=``, ``from=`` and ``to=``. ``tz=`` is a time zone such as
-        ``Europe/Berlin``; the default is UTC. If the list is incomplete, its last rows say why.
+        ``output=``, ``attribute=``, ``faster_than=``, ``longer_than=``, ``from=`` and ``to=``.
+        ``tz=`` is a time zone such as ``Europe/Berlin``; the default is UTC. If the list is
+        incomplete, its last rows say why.
         """
         query = {**_query(request), "limit": _CSV_PAGE_ROWS}
         first_page = await run_in_threadpool(history.call, "events", query)
-        rows = _rows(history, query, first_page, _time_zone(request.query_params.get("tz", "")))
+        columns = _own_columns(first_page["events"])
+        time_zone = _time_zone(request.query_params.get("tz", ""))
+        rows = _rows(history, query, first_page, time_zone, columns)
         values = "origin", f"speed ({first_page['speed_unit']})", "longest_stay_s", "stays"
-        return csv_download("events.csv", csv_chunks((*_COLUMNS, *_DETAILS, *values), rows))
+        header = *_COLUMNS, *_DETAILS, *values, "tracks", "attributes", "fields"
+        return csv_download("events.csv", csv_chunks((*header, *map(".".join, columns)), rows))
 
     @reporting
     async def thumbnail(request: Request) -> Response:
         """Returns a small JPEG of the frame at ``at`` (milliseconds since the Unix epoch), or
         status 204 if it is unavailable. ``box=x1,y1,x2,y2``, in fractions of the frame, is the part
-        to show. ``node=`` names a peer.
+        to show. Each ``outline=``, in the same form, is drawn in its place. ``node=`` names a peer.
         """
         box = request.query_params.get("box")
         try:
             body = {**request.path_params, "box": box.split(",") if box else None}
+            body["outlines"] = [one.split(",") for one in request.query_params.getlist("outline")]
             jpeg = await ask_node(history, request, "thumbnail", **body)
         except EdgeError:  # the list has a placeholder; opening the event shows the reason
             jpeg = None
@@ -111,8 +131,21 @@ def _time_zone(name: str) -> tzinfo:
         return timezone.utc
 
 
+def _own_columns(events: Sequence[Any]) -> list[_Column]:
+    """Returns a column for each attribute and field of *events*. The file is sent before its later
+    pages are read, so every row also has them as JSON."""
+    columns = {
+        (table, name) for event in events for table in _TABLES for name in getattr(event, table)
+    }
+    return sorted(columns)[:_MAX_OWN_COLUMNS]
+
+
 def _rows(
-    history: HistoryView, query: Mapping[str, Any], page: Any, time_zone: tzinfo
+    history: HistoryView,
+    query: Mapping[str, Any],
+    page: Any,
+    time_zone: tzinfo,
+    columns: Sequence[_Column],
 ) -> Iterator[tuple[object, ...]]:
     """Yields the CSV rows of *page* and of all that follow it, and then notes on any gaps."""
     count = 0
@@ -121,7 +154,8 @@ def _rows(
     while True:
         notes |= dict.fromkeys(_gap_notes(page, time_zone))
         for event in page["events"][: _MAX_CSV_ROWS - count]:
-            yield _event_row(event, time_zone, speed_unit)
+            own = (getattr(event, table).get(name) for table, name in columns)
+            yield *_event_row(event, time_zone, speed_unit), *own
         count += len(page["events"])
         if count > _MAX_CSV_ROWS:
             notes[f"only the newest {_MAX_CSV_ROWS} events are listed; narrow the filters"] = None
@@ -162,8 +196,8 @@ def _event_row(event: Any, time_zone: tzinfo, speed_unit: SpeedUnit) -> tuple[ob
         event.label,
         event.kind,
         event.direction,
-        event.track,
-        event.score if event.box else None,
+        event.track if event.kind != "event" or event.tracks else None,
+        event.score if event.box and event.kind != "event" else None,
         event.app,
         event.output,
         "; ".join(event.zones),
@@ -171,4 +205,6 @@ def _event_row(event: Any, time_zone: tzinfo, speed_unit: SpeedUnit) -> tuple[ob
         None if event.speed is None else in_unit(event.speed, speed_unit),
         max((round(seconds, 1) for seconds in event.stays.values()), default=None),
         "; ".join(f"{zone}: {seconds:.1f}" for zone, seconds in event.stays.items()),
+        "; ".join(map(str, event.tracks)),
+        *(encode(table).decode() if table else "" for table in (event.attributes, event.fields)),
     )
