@@ -57,6 +57,8 @@ nav:
       - applications/sources.md
       - applications/client-cameras.md
       - applications/operators.md
+      - applications/own-events.md
+      - applications/attributes.md
       - applications/small-objects.md
       - applications/sinks.md
       - applications/models.md

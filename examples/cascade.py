@@ -1,4 +1,4 @@
-"""A cascade: finds people, then classifies the crop of each by colour.
+"""A cascade: tracks people, settles the colour of each, and counts them by colour.
 
 edgesdk models add examples/models/colour.toml
 python examples/cascade.py "$(edgesdk sample)"
@@ -12,21 +12,23 @@ import edgesdk as edge
 DETECTOR = "detect, has class person"
 
 
-@edge.app(deadline="1s")
+@edge.app(deadline="2s")
 def colours(camera: edge.Camera):
     frames = camera.sample(fps=5)
-    detections = frames.detect(DETECTOR, classes=["person"], score=0.5, regions="auto")
-    return {"people": detections.classify("colour", top=1, name="colour")}
+    detections = frames.detect(DETECTOR, classes=["person"], score=0.1, regions="auto")
+    tracks = detections.track().classify("colour", name="colour", settle=True)
+    return {"people": tracks, "line": tracks.line_count(line=[(0.5, 0.0), (0.5, 1.0)])}
 
 
 def main(source: str) -> None:
-    colour_counts = Counter()
+    colour_of_track = {}
     for result in edge.run(colours, source):
-        for colour in result["people"].attributes.get("colour", []):
-            colour_counts[colour["label"]] += 1
+        people = result["people"]
+        for track, known in zip(people.track_ids, people.attributes["attributes"], strict=True):
+            colour_of_track[track] = known.get("colour", "unsure")
 
-    for colour, count in colour_counts.most_common(3):
-        print(f"{colour}: {count} detections")
+    for colour, count in Counter(colour_of_track.values()).most_common():
+        print(f"{colour}: {count} tracks")
 
 
 if __name__ == "__main__":

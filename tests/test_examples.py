@@ -16,8 +16,10 @@ import av
 import cv2
 import pytest
 
+import edgesdk as edge
 from edgesdk.errors import NetworkUnavailable
 from edgesdk.models import ModelRegistry, default_cache
+from edgesdk.testing import ScriptedClassifier, ScriptedDetector
 from tests.firmware.test_camera_app import build, need
 from tests.samples import FIRST_CROSSING_FRAMES, share_compiled_models, shorten
 from tests.waiting import PATIENCE
@@ -106,7 +108,8 @@ def test_the_index_lists_every_example_with_the_commands_of_its_docstring() -> N
         ("Count at a door", r"people now [1-9] total [1-9] +line in 0 out 1"),
         ("Use your own camera library", r"s: [1-9] in view"),
         ("Use your own model", r"(grey|white): [23] frames"),
-        ("Run a cascade", r"(black|grey): [1-9]\d detections"),
+        ("Run a cascade", r"(black|grey|unsure): [1-9] tracks"),
+        ("Report an event", r"near_miss total \d"),
         ("Write an operator", r"record most [1-9]"),
         ("Run a node in your program", r"at most [1-9] people"),
         ("Re-identify people", r"(?m)(^(left|right) +[1-9] *\n){2}"),
@@ -197,3 +200,36 @@ with Node([people], cameras, on_result=lambda record: begun.set()) as running:
 """
     done = subprocess.run([sys.executable, "-c", program], timeout=PATIENCE, capture_output=True)
     assert done.returncode == 0, done.stderr
+
+
+def scripted_results(example, name, script, answers=(), **params):
+    detector = ScriptedDetector(script)
+    app = runpy.run_path(str(EXAMPLES / example))[name].with_params(**params)
+    app = detector.replace_in(app)
+    if answers:
+        app = ScriptedClassifier(answers).replace_in(app)
+    return list(edge.run(app, detector.frames(640, 480), fps=5))
+
+
+def walker(x, y=200):
+    return "person", (x, y, x + 30, y + 80)
+
+
+@pytest.mark.parametrize(("other_y", "expected"), [(220, [0.5]), (300, [])])
+def test_a_close_call_is_reported_once(other_y, expected):
+    ground = [(0, 0, 0, 0), (1, 0, 16, 0), (1, 1, 16, 12), (0, 1, 0, 12)]  # 40 pixels per metre
+    script = [[walker(150 + 10 * n), walker(450 - 10 * n, other_y)] for n in range(25)]
+    results = scripted_results("close_calls.py", "close_calls", script, ground=ground)
+    assert [event.fields["metres"] for one in results for event in one["near_miss"]] == expected
+
+
+def test_the_cascade_counts_a_crossing_with_its_colour():
+    script = [[walker(150 + 10 * n)] for n in range(25)]
+    results = scripted_results("cascade.py", "colours", script, [[("red", (0, 0, 640, 480))]] * 25)
+    (crossing,) = [one for result in results for one in result["line"].fields["crossings"]]
+    assert (crossing["label"], crossing["attributes"]) == ("person", {"colour": "red"})
+
+
+@pytest.mark.parametrize("example", ["close_calls.py", "cascade.py"])
+def test_an_application_needs_no_detour(example):
+    assert len((EXAMPLES / example).read_text().splitlines()) < 45
