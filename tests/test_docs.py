@@ -147,7 +147,7 @@ def test_the_readme_and_the_tutorials_run_as_printed(tmp_path, records):
         "docs/applications/tutorial.md",
     ]
     assert follow(pages[:2], tmp_path) == 1
-    assert follow(pages[2:], tmp_path) == 7
+    assert follow(pages[2:], tmp_path) == 8
     assert records(tmp_path / "tutorial/results.jsonl")[-1]["outputs"]["line"]["out"] == 1
     assert any(r["outputs"]["cars"]["total"] for r in records(tmp_path / "tutorial/cars.jsonl"))
 

@@ -82,13 +82,16 @@ MissingPeriod = TypedDict("MissingPeriod", {"camera": str, "node": str, "from": 
 
 
 class EventPage(Struct):
-    """`labels`, `zones` and `cameras` are filter choices. `nodes` are those with a history."""
+    """`labels`, `zones`, `outputs`, `attributes` and `cameras` are filter choices. `nodes` are
+    those with a history."""
 
     node: str
     events: list[EventRow]
     next: str | None
     labels: list[str]
     zones: list[str]
+    outputs: list[str]
+    attributes: list[str]
     cameras: list[RecordedCamera]
     nodes: list[str]
     absent: dict[str, str]
