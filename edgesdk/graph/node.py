@@ -20,6 +20,8 @@ MockClassifier = Callable[["GraphNode", "tuple[GraphNode, ...]"], "GraphNode"]
 
 CAMERA_DETECTIONS = "camera_detections"
 """The kind of the inference that a camera has done itself. It has no model."""
+SIGNAL = "signal"
+"""The kind of a value from outside the video. It has no inputs."""
 ANALYSED_BY_CAMERA = "analysed_by_camera"
 """The kind of the selector that precedes all others in an application with such an inference."""
 

@@ -29,6 +29,7 @@ from edgesdk.graph.operators.geometry import (
     displacement,
     within_frame,
 )
+from edgesdk.graph.operators.objects.conditions import Condition
 from edgesdk.graph.operators.objects.crowd import Bystanders, Crowd, Glimpse
 from edgesdk.graph.operators.objects.passages import Passages, Waypoint, new_path
 from edgesdk.graph.operators.objects.stays import Stays, lost_stays
@@ -125,9 +126,11 @@ class _CountState(StateV1, frozen=True):
 
 @dataclass(slots=True)
 class _Counted:
-    """Holds the *vehicle* that was counted in place of a track, or 0. It is not exported."""
+    """Holds the *vehicle* that was counted in place of a track, or 0, and whether a condition has
+    left the track out. It is not exported."""
 
     vehicle: int = 0
+    is_ignored: bool = False
 
 
 class TrackCount:
@@ -135,11 +138,13 @@ class TrackCount:
     it has counted in this frame.
 
     A track that a pan brings into view counts only if it later moves by itself. In hand-held
-    footage and after a cut, a new track is a new object and counts at once.
+    footage and after a cut, a new track is a new object and counts at once. With *when*, its
+    ``condition`` needs each frame's value first.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, when: bool = False) -> None:
         self.totals = {"total": 0}
+        self.condition = Condition() if when else None
         self.counted_before = CountedBefore()
         self._memory: TrackMemory[_Counted] = TrackMemory(_Counted)
         # The tracks that a pan brought into view, with their boxes when the view last moved.
@@ -169,12 +174,35 @@ class TrackCount:
         new_ids = self.counted_before.remove_from(new_ids, info, context)
         if context.is_pan or self._deferred:
             new_ids = self._defer(new_ids, objects, is_panning=context.is_pan)
+        unknown = {}
+        if self.condition is not None:
+            objects = self._admitted(self.condition, objects, new_ids, info, context)
+            new_ids = [track for track in new_ids if not self._memory[track].is_ignored]
+            unknown = self.condition.take_fields()
 
         self.totals["total"] += len(new_ids)
         present_ids = [estimate.track for estimate in objects if not estimate.rides]
         present_ids += (self._present_ids & context.unobserved_ids).difference(present_ids)
         self._present_ids = set(present_ids)
-        return Measurement("count", {"now": len(present_ids), **self.totals, "new": new_ids})
+        fields = {"now": len(present_ids), **self.totals, "new": new_ids}
+        return Measurement("count", fields | unknown)
+
+    def _admitted(
+        self,
+        condition: Condition,
+        objects: list[ObjectEstimate],
+        new_ids: list[int],
+        info: FrameInfo,
+        context: TrackContext,
+    ) -> list[ObjectEstimate]:
+        """Returns the *objects* that have appeared while the *condition* was true."""
+        for estimate in objects:
+            if estimate.track in new_ids:
+                first_ns = _first_seen_ns(estimate, info, context)
+                item = {"track_id": estimate.track, "label": estimate.label}
+                is_admitted = condition.admits(item, first_ns, first_ns)
+                self._memory[estimate.track].is_ignored = not is_admitted
+        return [one for one in objects if not self._memory[one.track].is_ignored]
 
     def _new_objects(self, objects: list[ObjectEstimate], now_ns: int) -> list[int]:
         """Returns the new tracks, with a rider and the vehicle as one."""
@@ -210,6 +238,12 @@ class TrackCount:
             track: box for track, box in self._deferred.items() if track in self._memory
         }
         return ids_to_count
+
+
+def _first_seen_ns(estimate: ObjectEstimate, info: FrameInfo, context: TrackContext) -> int:
+    """Returns when a track that is new to a counter was first detected."""
+    arrival = context.arrivals.get(estimate.track)
+    return info.capture_mono_ns if arrival is None else arrival.first_ns
 
 
 @dataclass(slots=True)
@@ -333,10 +367,18 @@ class _Visit(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
 
 @dataclass(slots=True)
 class _Visitor:
-    """Holds a track's *visit*, which is exported, and its latest *path*, which is not."""
+    """Holds a track's *visit*, which is exported, and its latest *path*, which is not.
+
+    With a condition, *entry* has the times of the two frames between which it came inside, or of
+    its last step outside. *earlier_ns* begins the step before. It *is_ignored* if that entry has
+    not counted.
+    """
 
     visit: _Visit = field(default_factory=_Visit)
     path: deque[Waypoint] = field(default_factory=new_path)
+    entry: tuple[int, int] = (0, 0)
+    earlier_ns: int = 0
+    is_ignored: bool = False
 
 
 class _ZoneState(StateV2, frozen=True):
@@ -349,11 +391,13 @@ class ZoneCount:
     lists the ids of the former, and ``entries`` the track and class of each that it has counted in
     this frame. A track that has passed through between frames is inside for that one frame, so that
     it causes an event. ``stays`` has the seconds so far of each id in ``inside``, and ``exits`` and
-    ``unmeasured`` the stays that have ended: see :class:`Stays`.
+    ``unmeasured`` the stays that have ended: see :class:`Stays`. With *when*, its ``condition``
+    needs each frame's value first, and it takes no crowd.
     """
 
-    def __init__(self, *, polygon: Points, anchor: str, confirm: int) -> None:
+    def __init__(self, *, polygon: Points, anchor: str, confirm: int, when: bool = False) -> None:
         self.totals = {"total": 0}
+        self.condition = Condition() if when else None
         self.counted_before = CountedBefore()
         self._zone = _Zone(polygon, anchor, confirm)
         self._confirm = confirm
@@ -397,11 +441,13 @@ class ZoneCount:
             self._passages.follow(sighting.entry.path, estimate, sighting.missed, info, context)
             if sighting.missed > self._confirm:
                 visit.against = 0
+            if self.condition is not None and not visit.inside and not visit.against:
+                _note_step(sighting, estimate, inside_flags, info, context)
             for is_inside in inside_flags:
                 visit.observe(is_inside, self._confirm)
             if not visit.inside and not visit.against:
                 self._bystanders.rest(estimate.track, 1)
-            if estimate.rides:
+            if estimate.rides or sighting.entry.is_ignored:
                 continue
 
             has_passed = not visit.inside and self._has_passed(sighting.entry, estimate, info)
@@ -432,6 +478,12 @@ class ZoneCount:
             track for track in entered_ids if context.motion_of(track) is TrackMotion.OWN
         ]
         entries = [{"track_id": track, "label": entered_labels[track]} for track in entered_ids]
+        unknown = {}
+        if self.condition is not None:
+            entries = [entry for entry in entries if self._admits(self.condition, entry)]
+            inside_ids = [track for track in inside_ids if not self._memory[track].is_ignored]
+            passed_ids = [track for track in passed_ids if not self._memory[track].is_ignored]
+            unknown = self.condition.take_fields()
         self.totals["total"] += len(entries)
         for track in entered_ids:
             self.stays.note_entry(track)
@@ -442,7 +494,18 @@ class ZoneCount:
             context, expects_earlier_objects=self.counted_before.expects_objects
         )
         fields["stays"] = [self.stays.seconds_of(track) for track in inside_ids]
-        return Measurement("zone_count", fields | ended)
+        return Measurement("zone_count", fields | ended | unknown)
+
+    def _admits(self, condition: Condition, entry: dict[str, Any]) -> bool:
+        """Returns whether *entry* counts. If not, the zone ignores its track from now on."""
+        visitor = self._memory[entry["track_id"]]
+        first_ns, last_ns = visitor.entry
+        if not visitor.visit.inside:  # it has passed through within its last two steps
+            first_ns = visitor.earlier_ns
+        visitor.is_ignored = not condition.admits(entry, first_ns, last_ns)
+        if visitor.is_ignored:
+            self.stays.discard(entry["track_id"])
+        return not visitor.is_ignored
 
     def last_measurement(self) -> Measurement:
         """Returns the value for the end of a video, at which the open stays have no length."""
@@ -469,6 +532,24 @@ class ZoneCount:
     def _catch_up(self, visitor: _Visitor, crowd: Crowd, row: int, glimpses: list[Glimpse]) -> None:
         for glimpse in glimpses:
             visitor.path.append(self._passages.waypoint(*glimpse, crowd.info))
+
+
+def _note_step(
+    sighting: Sighting[_Visitor],
+    estimate: ObjectEstimate,
+    inside_flags: list[bool],
+    info: FrameInfo,
+    context: TrackContext,
+) -> None:
+    """Notes the times of a step that began outside, since it may turn out to be an entry."""
+    visitor = sighting.entry
+    now_ns = info.capture_mono_ns
+    if sighting.is_new:
+        visitor.earlier_ns = first_ns = _first_seen_ns(estimate, info, context)
+        visitor.entry = first_ns, first_ns if inside_flags[0] else now_ns
+    else:
+        visitor.earlier_ns = visitor.entry[0]
+        visitor.entry = now_ns - sighting.elapsed_ns, now_ns
 
 
 class _Stay(msgspec.Struct, array_like=True, forbid_unknown_fields=True):

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.operators import USUAL_CONFIRM
 from edgesdk.graph.operators.geometry import Points, anchor_of, is_cut_off
+from edgesdk.graph.operators.objects.conditions import Condition, LinePassing
 from edgesdk.graph.operators.objects.crowd import Bystanders, Crowd, Glimpse
 from edgesdk.graph.operators.state import (
     MAX_TRACKS,
@@ -83,7 +84,7 @@ class _Path:
     *distance* is the last *box*'s signed distance from the line, and *step* its last change.
     *farthest* is the greatest distance so far. *was_misplaced* is whether the track seemed to be on
     its confirmed side only because its lower part had always been hidden. *behind* is
-    that of its last :class:`Crossing`.
+    that of its last :class:`Crossing`. Only a line with a condition follows its *passing*.
     """
 
     sides: _SideState = field(default_factory=_SideState)
@@ -94,6 +95,7 @@ class _Path:
     was_misplaced: bool = False
     has_crossed: bool = False
     behind: float = 0.0
+    passing: LinePassing = field(default_factory=LinePassing)
 
 
 class Crossing(NamedTuple):
@@ -166,12 +168,21 @@ class LineCount:
 
     Attributes:
         totals: The sums of all crossings, by direction.
+        condition: With *when*, it needs each frame's value first, and the counter takes no crowd.
     """
 
     def __init__(
-        self, *, line: Points, margin: float, anchor: str, confirm: int, ground: object = None
+        self,
+        *,
+        line: Points,
+        margin: float,
+        anchor: str,
+        confirm: int,
+        ground: object = None,
+        when: bool = False,
     ) -> None:
         self.totals = {"in": 0, "out": 0}
+        self.condition = Condition() if when else None
         self._ends = [(float(x), float(y)) for x, y in line]
         self._margin = margin
         self._anchor = anchor
@@ -232,9 +243,10 @@ class LineCount:
         for crossing in crossings:
             self.totals[crossing["direction"]] += 1
         crossed = [crossing["track_id"] for crossing in crossings]
-        return Measurement(
-            "line_count", {**self.totals, "crossed": crossed, "crossings": crossings}
-        )
+        fields = {**self.totals, "crossed": crossed, "crossings": crossings}
+        if self.condition is not None:
+            fields |= self.condition.take_fields()
+        return Measurement("line_count", fields)
 
     def _line_in(self, info: FrameInfo) -> _Line:
         # The frame height is the unit on both axes, so that distances are isotropic.
@@ -276,7 +288,8 @@ class LineCount:
             path = sighting.entry
             earlier_box = context.earlier_box(estimate) if sighting.is_new else None
             if earlier_box is not None:
-                self._advance(path, earlier_box, line, info)
+                first_ns = context.arrivals[estimate.track].first_ns
+                self._advance(path, earlier_box, line, info, seen_ns=first_ns)
             if sighting.missed > self._confirm:
                 path.sides.next_side = 0
             if estimate.uncovered and self._explains_side(estimate.uncovered, path, line, info):
@@ -291,8 +304,11 @@ class LineCount:
         for crosser in crossers:
             path = self._memory[crosser.track]
             counted = self._uncounted_vehicle(crosser, objects) if crosser.rides else crosser
-            if counted is not None:
-                direction = "in" if path.sides.side > 0 else "out"
+            if counted is None:
+                continue
+            direction = "in" if path.sides.side > 0 else "out"
+            item = {"track_id": counted.track, "label": counted.label, "direction": direction}
+            if self.condition is None or self.condition.admits(item, *path.passing.moment):
                 crossings.append(Crossing(counted.track, counted.label, direction, path.behind))
         return crossings
 
@@ -319,10 +335,17 @@ class LineCount:
         return -path.sides.side * line.distance(line.x, line.y + drop) > path.farthest
 
     def _advance(
-        self, path: _Path, box: Box, line: _Line, info: FrameInfo, *, may_cross: bool = True
+        self,
+        path: _Path,
+        box: Box,
+        line: _Line,
+        info: FrameInfo,
+        *,
+        may_cross: bool = True,
+        seen_ns: int | None = None,
     ) -> bool:
-        """Moves *path* on to *box*. Returns whether it has crossed the line. Unless it *may_cross*,
-        a change of sides stays unconfirmed."""
+        """Moves *path* on to *box*, which is of this frame or of *seen_ns*. Returns whether it has
+        crossed the line. Unless it *may_cross*, a change of sides stays unconfirmed."""
         height = max(info.height, 1)
         x, y = anchor_of(box, self._anchor, info)
         x = min(max(x, 0.0), 1.0) * info.width / height
@@ -333,6 +356,9 @@ class LineCount:
         side = 0
         if abs(distance) > margin:
             side = 1 if distance > 0 else -1
+        if self.condition is not None:
+            now_ns = info.capture_mono_ns if seen_ns is None else seen_ns
+            path.passing.follow(distance, side, now_ns)
 
         sides = path.sides
         is_changing_sides = side not in (0, sides.side) or sides.next_side != 0

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, get_args, overload
 from edgesdk.graph import parameters as check
 from edgesdk.graph.custom import Operator
 from edgesdk.graph.events import ATTRIBUTES, MAX_NAME_LENGTH, valid_attributes
-from edgesdk.graph.node import GraphNode, camera_of
+from edgesdk.graph.node import SIGNAL, GraphNode, camera_of
 from edgesdk.graph.operators import OPERATORS
 from edgesdk.graph.operators.frame_rate import is_too_slow, warn_too_slow
 from edgesdk.graph.operators.objects.ground import GroundRows, check_ground
@@ -280,20 +280,30 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
 
     __slots__ = ()
 
-    def _measure(self, kind: str, params: dict[str, Any]) -> MeasurementStream:
-        node = self._add(kind, "stateful", "measurement", params)
+    def _measure(
+        self, kind: str, params: dict[str, Any], when: Stream[Any] | None = None
+    ) -> MeasurementStream:
+        inputs: tuple[GraphNode, ...] = (self._node,)
+        if when is not None:  # absent by default, which keeps the operator's id
+            _check_condition(kind, when, self)
+            inputs += (when._node,)
+            params = {**params, "when": True}
+        node = self._add(kind, "stateful", "measurement", params, inputs=inputs)
         return MeasurementStream(node, self._selectors)
 
     @check.call_checked
-    def count(self) -> MeasurementStream:
+    def count(self, *, when: Stream[Any] | None = None) -> MeasurementStream:
         """Counts tracks: ``now`` in the current frame, and their ``total``.
 
         On an agent's cameras, the totals of all counters continue after a restart.
 
+        Args:
+            when: As for :meth:`line_count`, at the moment at which a track appears.
+
         Examples:
             >>> visitors = tracks.count()
         """
-        return self._measure("count", {})
+        return self._measure("count", {}, when)
 
     @check.call_checked
     def line_count(
@@ -304,6 +314,7 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
         anchor: Anchor = "bottom",
         confirm: int = 2,
         ground: Points | None = None,
+        when: Stream[Any] | None = None,
     ) -> MeasurementStream:
         """Counts the tracks that cross a line, as ``in`` and ``out``.
 
@@ -325,6 +336,9 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
                 their places on flat ground. Each crossing then has the ``speed`` of the second
                 before it, in metres per second, or None if that cannot be measured. Six or more
                 also correct a lens that bends straight lines.
+            when: A stream of booleans, or of None for unknown. A track counts only if it was true
+                at the moment of the crossing, however much later that is confirmed. ``unknown``
+                lists the crossings for which it was unknown, or was just changing.
 
         Examples:
             >>> crossings = tracks.line_count(line=[(0.5, 0), (0.5, 1)])
@@ -347,11 +361,16 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
         }
         if ground is not None:  # absent by default, which keeps the operator's id
             params["ground"] = _ground_rows("line_count", ground)
-        return self._measure("line_count", params)
+        return self._measure("line_count", params, when)
 
     @check.call_checked
     def zone_count(
-        self, *, polygon: Points, anchor: Anchor = "bottom", confirm: int = 2
+        self,
+        *,
+        polygon: Points,
+        anchor: Anchor = "bottom",
+        confirm: int = 2,
+        when: Stream[Any] | None = None,
     ) -> MeasurementStream:
         """Counts tracks inside a zone: ``now`` in the current frame, and their ``total``.
 
@@ -371,6 +390,8 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
             confirm: The number of consecutive frames that confirm an entry or an exit. Up to 2, a
                 track also counts if its path leads straight through the zone between frames. It is
                 then listed in ``inside`` once, just after it has passed.
+            when: As for :meth:`line_count`, at the moment of a track's first entry. A track that
+                does not count is never listed as inside.
 
         Examples:
             >>> queue = tracks.zone_count(polygon=[(0, 0.5), (0.5, 0.5), (0.5, 1), (0, 1)])
@@ -380,7 +401,7 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
             "anchor": check.choice("zone_count", "anchor", anchor, _ANCHORS),
             "confirm": check.count("zone_count", "confirm", confirm),
         }
-        return self._measure("zone_count", params)
+        return self._measure("zone_count", params, when)
 
     @check.call_checked
     def dwell(
@@ -571,6 +592,35 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
             >>> endings = tracks.alive().apply(ended)
         """
         return Stream(self._add("alive", "value", "value"), self._selectors)
+
+
+def _check_condition(operator: str, when: object, tracks: TrackStream) -> None:
+    """Raises GraphError unless *when* can have a boolean in each frame of *tracks*."""
+    if not isinstance(when, Stream) or when._node.output_kind != "value":
+        expected = 'a stream of booleans, such as camera.signal("phase").equals("red")'
+        raise check.wrong(operator, "when", when, expected)
+    if when._node.build is not tracks._node.build:
+        raise graph_error(operator, "when is a stream of another camera or application")
+    if when._node.kind == SIGNAL:
+        raise graph_error(operator, 'when is a signal, which has texts; add .equals("TEXT")')
+
+    passed = _selections(tracks._selectors)
+    if not all(selection in passed for selection in _selections(when._selectors)):
+        raise graph_error(
+            operator,
+            "when has no value in some frames of the tracks, because of its own sample or gate; "
+            "build both from the same frames",
+        )
+
+
+def _selections(selectors: Sequence[GraphNode]) -> list[object]:
+    """Describes *selectors* and the earlier ones. Equal samples of the same frames are equal."""
+    selections: list[object] = []
+    for selector in selectors:
+        earlier = _selections(selector.selectors)
+        selections += earlier
+        selections.append((selector.params, earlier) if selector.kind == "sample" else selector)
+    return selections
 
 
 def _ground_rows(operator: str, ground: Points) -> GroundRows:

@@ -120,6 +120,15 @@ def step_attributes(
     return attributes
 
 
+def step_unknown(cells: Cells, step_count: int) -> list[int]:
+    """Returns how many objects had an unknown condition, in each step and then in total."""
+    all_series, steps, _ = split_keys(cells.keys)
+    is_unknown = np.array([attribute_of(series) == ("", "") for series in cells.series], np.bool_)
+    own = is_unknown[all_series] & (steps < step_count)
+    counts = np.bincount(steps[own], cells.counts[own], step_count).astype(np.int64).tolist()
+    return [*counts, sum(counts)]
+
+
 def _add_unmeasured(
     stays: dict[str, Distribution], timed: Mapping[str, Origins], classes: ClassCounts
 ) -> None:

@@ -45,7 +45,9 @@ _KIND_SEPARATOR = "\0"
 _EVENT_KINDS = {"line": "crossing", "events": "event"}
 
 TimeSpan = tuple[int, int]
-CountMark = Literal["not analysed", "partly analysed", "unreliable", "node off", "pending"]
+CountMark = Literal[
+    "not analysed", "partly analysed", "unreliable", "condition unknown", "node off", "pending"
+]
 
 
 class ObjectValues(NamedTuple):
@@ -64,7 +66,10 @@ class ObjectValues(NamedTuple):
 
 
 class ObjectAttribute(NamedTuple):
-    """Holds an attribute that was reported at *time_us*, of what was counted at *counted_us*."""
+    """Holds an attribute that was reported at *time_us*, of what was counted at *counted_us*.
+
+    One without a *name* stands for an object that was left out, because its condition was unknown.
+    """
 
     time_us: int
     label: str
@@ -193,7 +198,7 @@ def _attributes(results: ResultColumns, output: str, totals: Column) -> list[Obj
         if one.output == output:
             by_time.setdefault(one.time_us, []).extend(
                 ObjectAttribute(one.time_us, one.label, one.direction, name, value, one.counted_us)
-                for name, value in one.attributes.items()
+                for name, value in one.attributes.items() or [("", "")]
             )
 
     attributes = []

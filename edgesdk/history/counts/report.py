@@ -17,6 +17,7 @@ from edgesdk.history.counts.distributions import (
     Distribution,
     Origins,
     step_attributes,
+    step_unknown,
     step_values,
 )
 from edgesdk.history.counts.logs import DIRECTIONS, SECOND_US, TOLERATED_GAP_S, CountMark
@@ -39,7 +40,8 @@ class CountFigures(msgspec.Struct, kw_only=True):
     other nodes with recordings of the period.
 
     Only ``periods`` and ``total`` have *origins*, *speeds*, *stays* and *attributes*, which are by
-    class, and only if something of that kind was measured in the report's time.
+    class, and only if something of that kind was measured in the report's time. They have
+    *unknown_condition* if that many objects were left out for this reason.
     """
 
     came_in: int | None = msgspec.field(name="in")
@@ -53,6 +55,7 @@ class CountFigures(msgspec.Struct, kw_only=True):
     speeds: dict[str, Distribution] | msgspec.UnsetType = msgspec.UNSET
     stays: dict[str, Distribution] | msgspec.UnsetType = msgspec.UNSET
     attributes: dict[str, AttributeCounts] | msgspec.UnsetType = msgspec.UNSET
+    unknown_condition: int | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def status(self) -> list[str]:
@@ -304,9 +307,13 @@ def _add_values(figures: Sequence[CountFigures], merged: MergedCounter, unit: Sp
     counts = [one.classes for one in figures]
     origins, distributions = step_values(merged.values, counts, unit if is_line else None)
     attributes = step_attributes(merged.values, counts)
+    unknown = step_unknown(merged.values, len(figures) - 1)
     for index, one in enumerate(figures):
         if one.came_in is None:
             continue
+        if unknown[index]:
+            one.unknown_condition = unknown[index]
+            one.marks.append("condition unknown")
         if attributes[index]:
             one.attributes = attributes[index]
         if origins and origins[index]:

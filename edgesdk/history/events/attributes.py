@@ -1,4 +1,5 @@
-"""Reads the attributes that counters have reported, at once or after they have counted. Pure."""
+"""Reads the attributes that counters have reported, at once or after they have counted, and
+what they have left out because their condition was unknown. Pure."""
 
 from __future__ import annotations
 
@@ -27,6 +28,7 @@ class _Counter(msgspec.Struct, gc=False):
     entries: list[_Item] | None = None
     events: list[_Item] | None = None
     settled: list[_Item] | None = None
+    unknown: list[_Item] | None = None
 
 
 _COUNTER = msgspec.json.Decoder(_Counter)
@@ -47,3 +49,6 @@ def attributions_in(time_us: int, output: str, data: msgspec.Raw | str) -> Itera
                 yield Attribution(
                     time_us, counted_us, output, tracks, item.label, direction, attributes
                 )
+    for item in counter.unknown or ():
+        direction = item.direction or "in"
+        yield Attribution(time_us, time_us, output, (item.track_id,), item.label, direction, {})

@@ -16,6 +16,7 @@ from edgesdk.errors import HistoryError, OutOfMemory
 from edgesdk.graph.counting.attributes import SETTLED
 from edgesdk.graph.events import ATTRIBUTES
 from edgesdk.graph.operators import kinds_counting
+from edgesdk.graph.operators.objects.conditions import UNKNOWN
 from edgesdk.history.events.attributes import attributions_in
 from edgesdk.history.events.result_columns import (
     FRAME_FIELD_COUNT,
@@ -269,7 +270,7 @@ class PackedResults:
         attributions: list[Attribution] = []
         for name in dict.fromkeys([*self._lines, *self._zones, *self._events]):
             stored_type = column_types.sql_type(self._types[name])
-            if sql_name(ATTRIBUTES) not in stored_type and sql_name(SETTLED) not in stored_type:
+            if not any(sql_name(field) in stored_type for field in (ATTRIBUTES, SETTLED, UNKNOWN)):
                 continue
             value = f"to_json({sql_name(name)})"
             condition = f"WHERE regexp_matches({value}::VARCHAR, {sql_text(HAS_ATTRIBUTES)})"

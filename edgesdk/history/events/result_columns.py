@@ -38,8 +38,8 @@ _KEEP_HEAP = {"MALLOC_TOP_PAD_": str(16 << 20)}
 FRAME_FIELD_COUNT = 7  # the first fields of ResultColumns, which have one number per frame
 ZONE_KINDS = kinds_counting("zone")
 _COUNTED_ZONE = "zone_count"
-HAS_ATTRIBUTES = r'"attributes":\s*\{\s*"'
-"""Matches the JSON of a counter's result that has any."""
+HAS_ATTRIBUTES = r'"attributes":\s*\{\s*"|"unknown":\s*\[\s*\{'
+"""Matches the JSON of a counter's result that has any attribution."""
 _ATTRIBUTES = re.compile(HAS_ATTRIBUTES.encode())
 
 

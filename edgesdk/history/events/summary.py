@@ -70,7 +70,8 @@ class OwnEvent(msgspec.Struct, frozen=True, array_like=True):
 
 class Attribution(msgspec.Struct, frozen=True, array_like=True):
     """Holds the *attributes* that *output* has reported at *time_us* for the *tracks* of what it
-    counted at *counted_us*. *direction* is ``in`` unless that is a crossing."""
+    counted at *counted_us*. *direction* is ``in`` unless that is a crossing. One without
+    attributes was not counted, because the output's condition was unknown."""
 
     time_us: int
     counted_us: int

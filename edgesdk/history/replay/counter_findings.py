@@ -134,6 +134,8 @@ def _finding(name: str, counter: PlannedOperator, path: TrackPath, *, is_tracked
         word = "crossed {} at {}" if noun == "line" else "entered at {1}"
         text = ", and ".join(word.format(count.direction, _clock(count.utc_ns)) for count in counts)
         text = f"its track {text}"
+        if "when" in counter.params:
+            text += ", which counts only if the condition was true then"
     elif path.is_rider:
         text = "it rides a vehicle, which counts in its place"
     elif outcomes:

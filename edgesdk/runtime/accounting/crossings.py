@@ -6,6 +6,7 @@ from typing import Any
 
 from edgesdk.graph.counting.attributes import SETTLED
 from edgesdk.graph.operators import OPERATORS
+from edgesdk.graph.operators.objects.conditions import UNKNOWN
 from edgesdk.values import Measurement
 
 _LIST_TYPES = "crossings", "entries", "exits", "events"
@@ -58,4 +59,4 @@ def _list_fields(value: Any) -> list[str]:
     """Returns the fields in which *value* lists what it has counted."""
     fields = _LIST_FIELDS.get(value.kind, []) if isinstance(value, Measurement) else []
     present = [field for field in fields if field in value.fields]
-    return [*present, SETTLED] if present else []
+    return [*present, SETTLED, UNKNOWN] if present else []

@@ -198,6 +198,7 @@ def _presence_names(
 
     for index, (name, *_) in counters.items():
         counter = graph.stages[index]
-        if isinstance(counter.step, TrackCount) and counter.inputs[0] in names:
+        counts_all = isinstance(counter.step, TrackCount) and not counter.has_condition
+        if counts_all and counter.inputs[0] in names:
             names[counter.inputs[0]] = name
     return names

@@ -57,6 +57,7 @@ class Stage:
         takes_frames: Whether one of its inputs is a frame's pixels.
         own: Whether it is a custom operator, written by the user.
         is_counter: Whether it is a built-in counter of tracks.
+        has_condition: Whether that has a ``when``, as its second input.
         on_backbone: Whether it is an inference on the outputs of another one, its "backbone".
         crops: Whether it is an inference on one crop per detection, directly or by its backbone.
         has_sampled_crops: Whether those are the few crops from which an attribute settles.
@@ -85,6 +86,7 @@ class Stage:
         self.stateful = planned.role == "stateful"
         self.own = planned.custom is not None
         self.is_counter = planned.counts not in (None, "events")
+        self.has_condition = self.is_counter and "when" in planned.params
         self.thread = f"{thread_of(planned)}/{planned.camera}"
         self.is_running = False
 

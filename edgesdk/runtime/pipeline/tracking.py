@@ -209,7 +209,7 @@ class Tracking:
             frame.contexts[stage.index] = self._context(stage, tracks, frame)
             return tracks
         if stage.is_counter:
-            value = self._count(stage, inputs[0], frame)
+            value = self._count(stage, inputs, frame)
             return self._with_attributes(stage, value, inputs[:1], frame.info)
         if isinstance(stage.step, EventCount):
             value = stage.run(inputs, frame.info)
@@ -272,16 +272,21 @@ class Tracking:
                 return rank
         return 0
 
-    def _count(self, stage: Stage, tracks: Detections, frame: TrackedFrame) -> Measurement:
-        info = frame.info
+    def _count(self, stage: Stage, inputs: Sequence[Any], frame: TrackedFrame) -> Measurement:
+        tracks, info = inputs[0], frame.info
         context = frame.contexts.get(stage.tracker, NO_CONTEXT)
         self._repeat_restart(stage, info)
+        if stage.has_condition:
+            counter: Any = stage.step
+            counter.condition.add(inputs[1], info)
         if degrees := self._rotation(info):
             tracks = rotated_detections(tracks, info, degrees)
             context = rotated_context(context, info, degrees)
             info = rotated_frame(info, degrees)
 
-        crowd = None if degrees else self._crowd(stage, tracks, context, frame)
+        # A crowd's bystanders are caught up later, without the times that a condition needs.
+        is_alone = degrees or stage.has_condition
+        crowd = None if is_alone else self._crowd(stage, tracks, context, frame)
         if isinstance(stage.step, LineCount):
             if stage.index not in frame.crossings:
                 frame.crossings.update(self._cross(stage, tracks, info, context, crowd))
@@ -438,12 +443,14 @@ class Tracking:
 
 
 def _counter_groups(graph: StageGraph) -> dict[int, list[Stage]]:
-    """Returns the counters that get the same tracks of the same frames, by each one's index."""
+    """Returns the counters that get the same tracks of the same frames, by each one's index.
+    One with a condition is alone."""
     by_input: dict[object, list[Stage]] = {}
     groups = {}
     for stage in graph.stages.values():
         if stage.is_counter:
-            groups[stage.index] = by_input.setdefault((stage.inputs, stage.planned.selectors), [])
+            key = stage.index if stage.has_condition else (stage.inputs, stage.planned.selectors)
+            groups[stage.index] = by_input.setdefault(key, [])
             groups[stage.index].append(stage)
     return groups
 

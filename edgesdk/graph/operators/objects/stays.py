@@ -206,6 +206,10 @@ class Stays:
         if track in self._stays:
             self._stays[track].is_carried = False
 
+    def discard(self, track: int) -> None:
+        """Forgets the stay of *track*, whose entry does not count."""
+        self._stays.pop(track, None)
+
     def forget_start(self, track: int) -> None:
         """Notes that *track* was inside before a restart, so that it continues a stay from then."""
         stay = self._stays.get(track)

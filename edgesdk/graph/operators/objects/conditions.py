@@ -1,0 +1,102 @@
+"""Judges a counter's condition at the moment of each crossing or entry, in capture time. Pure.
+
+That moment lies between two frames, and the counter confirms it later. The condition is true of it
+only if it was true in both frames, and in all between them.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from edgesdk.graph.frames import FrameInfo
+from edgesdk.graph.operators.objects.stays import GRACE_NS
+from edgesdk.support.time_units import SECOND
+
+UNKNOWN = "unknown"
+"""The field in which a counter lists what it has left out because its condition was unknown."""
+
+_MAX_CHANGES = 1000
+_REAPPEARANCE_NS = SECOND  # after a start, the objects that were there all along appear within this
+_WAITING_NS = SECOND  # an object that is on a line for longer has stopped there
+
+
+class Condition:
+    """Remembers when the condition of one counter had which value."""
+
+    def __init__(self) -> None:
+        self._changes: deque[tuple[int, bool | None]] = deque(maxlen=_MAX_CHANGES)
+        self._last: FrameInfo | None = None
+        self._settled_ns = -1  # an object that appears later has come in
+        self._unknown: list[dict[str, Any]] = []
+
+    def add(self, value: object, info: FrameInfo) -> None:
+        """Takes the *value* of the next frame. Raises ValueError unless it is a boolean or None."""
+        if value is not None and not isinstance(value, bool | np.bool_):
+            raise ValueError(f"when has the value {value!r:.60}; expected True, False or None")
+
+        now_ns = info.capture_mono_ns
+        last, self._last = self._last, info
+        if last is None or last.incarnation != info.incarnation:
+            begins_file = last is None and now_ns - info.origin_ns < _REAPPEARANCE_NS
+            self._settled_ns = -1 if begins_file else now_ns + _REAPPEARANCE_NS
+        if last is None or now_ns < last.capture_mono_ns:
+            self._changes.clear()
+        elif now_ns - last.capture_mono_ns > GRACE_NS:  # it may have changed and changed back
+            self._changes.append((last.capture_mono_ns + 1, None))
+
+        known = None if value is None else bool(value)
+        if not self._changes or self._changes[-1][1] != known:
+            self._changes.append((now_ns, known))
+
+    def admits(self, item: dict[str, Any], first_ns: int, last_ns: int) -> bool:
+        """Returns whether *item*, which happened between two frames, counts. Equal times are those
+        of the frame in which its object appeared."""
+        was_there = first_ns == last_ns <= self._settled_ns
+        value = None if was_there else self._value_during(first_ns, last_ns)
+        if value is None:
+            self._unknown.append(item)
+        return bool(value)
+
+    def take_fields(self) -> dict[str, Any]:
+        """Returns the further fields of the counter's next measurement."""
+        unknown, self._unknown = self._unknown, []
+        return {UNKNOWN: unknown}
+
+    def _value_during(self, first_ns: int, last_ns: int) -> bool | None:
+        values = set()
+        for time_ns, value in reversed(self._changes):
+            if time_ns <= last_ns:
+                values.add(value)
+            if time_ns <= first_ns:
+                return values.pop() if len(values) == 1 else None
+        return None
+
+
+@dataclass(slots=True)
+class LinePassing:
+    """Holds the times of the two frames between which a track has last passed a line."""
+
+    moment: tuple[int, int] = (0, 0)
+    _seen_ns: int | None = None
+    _is_right: bool = False
+    _side: int = 0
+    _clear_ns: int = 0
+
+    def follow(self, distance: float, side: int, now_ns: int) -> None:
+        """Takes the track's signed *distance*, and its *side*, which is 0 within the margin."""
+        if self._seen_ns is not None and self._is_right != (distance > 0):
+            self.moment = self._seen_ns, now_ns
+        self._seen_ns = now_ns
+        self._is_right = distance > 0
+        if not side:
+            return
+
+        # The box of a car that waits on the line jitters across it long before the car drives on.
+        if side != self._side and now_ns - self._clear_ns > _WAITING_NS:
+            self.moment = self.moment[0], now_ns
+        self._side = side
+        self._clear_ns = now_ns
