@@ -37,6 +37,7 @@ from edgesdk.config.schema import (
     PlaceZoneConfig,
     ResultsConfig,
     ServeConfig,
+    SignalConfig,
     WebConfig,
 )
 
@@ -71,6 +72,7 @@ __all__ = [
     "PlaceZoneConfig",
     "ResultsConfig",
     "ServeConfig",
+    "SignalConfig",
     "WebConfig",
     "format_config",
     "join_paths",

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from edgesdk.config.schema import Config, NodeConfig
+from edgesdk.config.schema import CameraConfig, Config, NodeConfig
 
 CLOCK_FILE = "history-clock.json"
 SITE_FOLDER = "site"
@@ -40,6 +40,10 @@ def join_paths(config: Config, directory: Path) -> Config:
         }
         return msgspec.structs.replace(table, **resolved) if resolved else table
 
+    def joined_camera(camera: CameraConfig) -> CameraConfig:
+        signals = {name: joined(signal, "mqtt_ca") for name, signal in camera.signals.items()}
+        return replace(camera, uri=_joined_source(camera.uri, directory), signals=signals)
+
     replace = msgspec.structs.replace
     cameras = config.cameras.items()
     apps = config.apps.items()
@@ -48,7 +52,7 @@ def join_paths(config: Config, directory: Path) -> Config:
         node=joined(config.node, "state", "cache"),
         web=joined(config.web, "certificate", "key"),
         results=joined(config.results, "out"),
-        cameras={n: replace(c, uri=_joined_source(c.uri, directory)) for n, c in cameras},
+        cameras={name: joined_camera(camera) for name, camera in cameras},
         apps={n: replace(a, app=joined_application(a.app, directory)) for n, a in apps},
         cluster=joined(config.cluster, "bundle", "authority"),
         serve=joined(config.serve, "authority", "mqtt_ca"),

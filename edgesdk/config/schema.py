@@ -223,6 +223,23 @@ class ResultsConfig(msgspec.Struct, frozen=True, kw_only=True):
     ] = None
 
 
+class SignalConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """A value from outside the video, which applications read with ``camera.signal(NAME)``.
+
+    Attributes:
+        mqtt: The MQTT broker, ``"mqtt://[USER:PASSWORD@]HOST[:PORT]"`` or ``"mqtts://..."``.
+        topic: The topic whose latest message is the value, without wildcards.
+        mqtt_ca: PEM file of the CA that signed the certificate of an ``mqtts://`` broker. Default:
+            the system's CAs.
+    """
+
+    mqtt: Annotated[BrokerUrl, OnReload.AT_ONCE]
+    topic: Annotated[
+        str, _text("a topic without + and #", 1000, r"^[^+#\x00]+\Z"), OnReload.AT_ONCE
+    ]
+    mqtt_ca: Annotated[PemFile | None, OnReload.AT_ONCE] = None
+
+
 class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
     """One camera.
 
@@ -288,6 +305,7 @@ class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
         str, Meta(max_length=200, description="text of up to 200 characters"), OnReload.REOPENS
     ] = ""
     search: Annotated[Flag | None, OnReload.AT_ONCE] = None
+    signals: Annotated[dict[Name, SignalConfig], OnReload.AT_ONCE] = {}
 
 
 class HistoryConfig(msgspec.Struct, frozen=True, kw_only=True):

@@ -11,6 +11,7 @@ from edgesdk.config.schema import (
     Config,
     HomeAssistantConfig,
     ResultsConfig,
+    SignalConfig,
     WebConfig,
 )
 from edgesdk.config.time_zones import TIME_ZONE_FORM, offset_warning, rule_of
@@ -136,7 +137,7 @@ def check_config(config: Config, errors: ErrorList) -> None:
     _check_web(config.web, errors)
     _check_results(config.results, errors)
     if config.home_assistant is not None:
-        _check_home_assistant(config.home_assistant, errors)
+        _check_broker(("home_assistant",), config.home_assistant, errors)
     if config.history is not None and config.history.free is not None:
         try:
             parse_space(config.history.free)
@@ -192,6 +193,8 @@ def _check_camera(name: str, config: Config, errors: ErrorList) -> None:
     for key, uri in (("uri", camera.uri), ("substream", camera.substream)):
         if uri is not None and (message := _source_error(uri)):
             errors.add(("cameras", name, key), f"cameras.{name}.{key}: {message}")
+    for signal, table in camera.signals.items():
+        _check_broker(("cameras", name, "signals", signal), table, errors)
     if camera.nodes:
         _check_shared_camera(name, config, errors)
 
@@ -340,21 +343,23 @@ def _check_web(web: WebConfig, errors: ErrorList) -> None:
         errors.add(("web", "certificate"), message)
 
 
-def _check_home_assistant(assistant: HomeAssistantConfig, errors: ErrorList) -> None:
+def _check_broker(
+    path: KeyPath, table: HomeAssistantConfig | SignalConfig, errors: ErrorList
+) -> None:
     try:
-        scheme = split_url(assistant.mqtt).scheme
+        scheme = split_url(table.mqtt).scheme
         if scheme not in ("mqtt", "mqtts"):
             raise ValueError("unsupported URL scheme")
     except ValueError as error:
         message = (
-            f"home_assistant.mqtt is {redact_url(assistant.mqtt)!r}: {error}; expected "
+            f"{dotted(path)}.mqtt is {redact_url(table.mqtt)!r}: {error}; expected "
             "mqtt://[USER:PASSWORD@]HOST[:PORT] or mqtts://"
         )
-        errors.add(("home_assistant", "mqtt"), message)
+        errors.add((*path, "mqtt"), message)
         return
-    if assistant.mqtt_ca is not None and scheme == "mqtt":
-        message = "home_assistant.mqtt_ca needs an mqtts:// URL: change mqtt, or remove mqtt_ca"
-        errors.add(("home_assistant", "mqtt_ca"), message)
+    if table.mqtt_ca is not None and scheme == "mqtt":
+        message = f"{dotted(path)}.mqtt_ca needs an mqtts:// URL: change mqtt, or remove mqtt_ca"
+        errors.add((*path, "mqtt_ca"), message)
 
 
 def _check_results(results: ResultsConfig, errors: ErrorList) -> None:

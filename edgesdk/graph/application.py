@@ -220,14 +220,25 @@ class Application(Generic[Returned]):
         first_build = next(iter(built.outputs.values())).node.build
         # Another detector may have replaced the camera's, as in a recount.
         has_detections = first_build.asks_for_camera_detections and not self._detector
-        if self.rate is None and not has_detections:
+        # A signal in every frame would have all of them decoded, and give each a result.
+        samples = first_build.samples if first_build.asks_for_signals else []
+        signal_sample = (
+            samples[0] if samples and all(one == samples[0] for one in samples) else None
+        )
+        if self.rate is None and not has_detections and signal_sample is None:
             return built
 
         # The first build has shown the rates and models in the code. A second one applies them.
         pace, camera_fps = 1.0, self.rate
         if self.rate is not None and first_build.rates:
             pace, camera_fps = self.rate / max(first_build.rates), None
-        return self._build(camera, pace=pace, camera_fps=camera_fps, has_detections=has_detections)
+        return self._build(
+            camera,
+            pace=pace,
+            camera_fps=camera_fps,
+            has_detections=has_detections,
+            signal_sample=signal_sample,
+        )
 
     def _build(
         self,
@@ -236,12 +247,14 @@ class Application(Generic[Returned]):
         pace: float = 1.0,
         camera_fps: float | None = None,
         has_detections: bool = False,
+        signal_sample: dict[str, Any] | None = None,
     ) -> BuiltApplication:
         """Calls the function once. *pace* scales the rate of each ``sample()``. With *camera_fps*,
         the camera is sampled before the function receives it. With *has_detections*, it has only
-        the frames that the camera has analysed itself."""
+        the frames that the camera has analysed itself. :class:`Build` has *signal_sample*."""
         build = Build(self.name, camera, self.place, pace=pace, keyframes=self.keyframes)
         build.has_camera_detections = has_detections
+        build.signal_sample = signal_sample
         source = GraphNode("camera", "source", build, self.place, "frames")
         frames = Camera(source)
         if has_detections:

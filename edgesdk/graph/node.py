@@ -51,6 +51,11 @@ class Build:
         asks_for_camera_detections: Whether a ``detect()`` has named the camera as its model.
         has_camera_detections: Whether the camera's stream has only the frames with its own
             detections. A second build sets it if the first has asked for them.
+        samples: The parameters of each ``sample()``.
+        asks_for_signals: Whether the application has called ``signal()``.
+        signal_sample: The parameters of the sample that its signals follow. A second build sets it
+            if the first has only equal samples.
+        mock_signals: For tests, the nodes that replace signals, by name.
         mock_detectors: For tests, the nodes that replace the inference of ``detect()``, by model
             reference. The key None matches any model.
         mock_classifiers: Likewise for ``classify()`` on crops. Each takes the node of the boxes and
@@ -68,6 +73,10 @@ class Build:
     detectors: list[str] = field(default_factory=list)
     asks_for_camera_detections: bool = False
     has_camera_detections: bool = False
+    samples: list[dict[str, Any]] = field(default_factory=list)
+    asks_for_signals: bool = False
+    signal_sample: dict[str, Any] | None = None
+    mock_signals: dict[str, GraphNode] = field(default_factory=dict)
     mock_detectors: dict[str | None, GraphNode] = field(default_factory=dict)
     mock_classifiers: dict[str | None, MockClassifier] = field(default_factory=dict)
 

@@ -12,6 +12,7 @@ from edgesdk.config import Config, load_config, state_directory
 from edgesdk.config.state_folder import prepare_state
 from edgesdk.config.time_zones import check_offset, use_time_zone
 from edgesdk.errors import Cancelled, ConfigError, EdgeError, UsageError
+from edgesdk.integrations.signals import check_signals
 from edgesdk.node.history import chosen_cameras, with_cameras
 from edgesdk.node.integration_services import check_notifications
 from edgesdk.node.member import entry_store_of
@@ -89,6 +90,7 @@ class ConfigSource(ConfigSupply):
             config = load_config(origin, again=is_running)
 
         check_notifications(config)
+        check_signals(config)
         rotations = refused_rotations(config.cameras)
         if not is_running:
             self._rotations = rotations

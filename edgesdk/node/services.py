@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from edgesdk.config import Config
 from edgesdk.errors import DamagedBundle, EdgeError
+from edgesdk.integrations.signals import SignalService
 from edgesdk.node.cluster_view import ClusterOverview
 from edgesdk.node.config_source import ConfigRefresher, ConfigSource
 from edgesdk.node.config_warnings import ConfigWarnings
@@ -128,6 +129,7 @@ class NodeServices(NodeHost):
         self.web = WebListeners(node, overview, editor)
 
         services: list[NodeService] = [self._pool]  # first, because an NVR is waiting
+        services.append(SignalService(node))
         if member is not None:
             from edgesdk.deployment.service import DeploymentService
             from edgesdk.integrations.clients.server import ClientServer

@@ -24,8 +24,8 @@ from edgesdk.config.changes import restart_needed, settings_changed
 from edgesdk.config.reload_effects import OnReload, changed_keys
 from edgesdk.errors import CaptureError, EdgeError, UsageError
 from edgesdk.graph import Application, compile_applications
-from edgesdk.graph.node import CAMERA_DETECTIONS
-from edgesdk.graph.place import graph_error
+from edgesdk.graph.node import CAMERA_DETECTIONS, SIGNAL
+from edgesdk.graph.place import did_you_mean, graph_error
 from edgesdk.graph.plan import Card, ExecutionPlan
 from edgesdk.models import default_cache
 from edgesdk.runtime.isolation.applications import (
@@ -208,7 +208,20 @@ class NodeSpec:
         """Returns the plan of all applications on their cameras. Raises GraphError."""
         plan = compile_applications(self._applications_on_cameras(), resolve, since)
         check_detecting_sources(plan, self.sources)
+        self._check_signals(plan)
         return plan
+
+    def _check_signals(self, plan: ExecutionPlan) -> None:
+        for planned in plan.operators:
+            camera = planned.camera
+            if planned.kind != SIGNAL or self.sources[camera].kind is Kind.RECORDING:
+                continue
+            name, signals = planned.params["name"], self.cameras[camera].signals
+            if name not in signals:
+                remedy = f"; add [cameras.{camera}.signals.{name}] with mqtt and topic"
+                text = f"camera {camera} has no signal {name!r}"
+                text += did_you_mean(name, signals) or remedy
+                raise graph_error(SIGNAL, text, planned.places[0])
 
     def _applications_on_cameras(self) -> list[tuple[Application[Any], str]]:
         pairs: list[tuple[Application[Any], str]] = []
@@ -297,12 +310,12 @@ def check_detecting_sources(plan: ExecutionPlan, sources: Mapping[str, Source]) 
 def with_sources(config: Config, uris: Mapping[str, str]) -> dict[str, CameraConfig]:
     """Returns the cameras of *config*, and those with *uris* by name.
 
-    One that replaces a configured camera keeps its ``frames`` setting.
+    One that replaces a configured camera keeps its ``frames`` setting and its signals.
     """
     cameras = dict(config.cameras)
     for name, uri in uris.items():
-        frames = cameras[name].frames if name in cameras else "cluster"
-        cameras[name] = CameraConfig(uri=uri, frames=frames)
+        known = cameras.get(name, CameraConfig(uri=uri))
+        cameras[name] = CameraConfig(uri=uri, frames=known.frames, signals=known.signals)
     return cameras
 
 

@@ -30,6 +30,7 @@ from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline, FrameHistor
 from edgesdk.runtime.pipeline.identities import NodeIdentities
 from edgesdk.runtime.pipeline.operator_lifetimes import OperatorLifetimes
 from edgesdk.runtime.pipeline.operator_state import States, restore
+from edgesdk.runtime.pipeline.signals import NodeSignals
 from edgesdk.runtime.pipeline.stages import StageClock, StageGraph
 from edgesdk.runtime.shm_cleanup import shm_name
 from edgesdk.sinks import Sink
@@ -127,6 +128,7 @@ class PipelineManager:
         self.identities = NodeIdentities(inference.privacy)
         self.operators = OperatorLifetimes(inference.operator_runner)
         self.totals = TotalsStore(state, self._show_total)
+        self.signals = NodeSignals()
         self._inference = inference
         self._ledger = ledger
         self._store = store
@@ -230,6 +232,7 @@ class PipelineManager:
             queue=spec.cameras[camera].queue,
             totals=self.totals if source.live and keeps_totals else None,
             may_pause=source.kind in (Kind.CLIENT, Kind.RECORDING),
+            signals=self.signals,
         )
 
     def switch(self, diff: PipelineDiff, awaiting: Mapping[str, int]) -> None:

@@ -3,9 +3,9 @@ conformance suite."""
 
 import contextlib
 
-from edgesdk.testing.scripted import ScriptedClassifier, ScriptedDetector
+from edgesdk.testing.scripted import ScriptedClassifier, ScriptedDetector, ScriptedSignal
 
-__all__ = ["ScriptedClassifier", "ScriptedDetector"]
+__all__ = ["ScriptedClassifier", "ScriptedDetector", "ScriptedSignal"]
 
 with contextlib.suppress(ImportError):
     import pytest

@@ -1,4 +1,4 @@
-"""A mock detector and a mock classifier, for testing an application without a model."""
+"""A mock detector, classifier and signal, for testing an application without models or a broker."""
 
 from __future__ import annotations
 
@@ -132,6 +132,49 @@ class ScriptedClassifier:
         scripted = copy.copy(app)
         scripted.function = build_graph
         return scripted
+
+
+class ScriptedSignal:
+    """Gives the signal *name* the *values*, one for each frame of the source. None is unknown.
+
+    Examples:
+        >>> from edgesdk.testing import ScriptedSignal
+        >>> @edge.app
+        ... def stop(camera):
+        ...     return camera.signal("phase").equals("red")
+        >>> app = ScriptedSignal("phase", [None, "green", "red"]).replace_in(stop)
+        >>> [result["output"] for result in edge.run(app, [np.zeros((8, 8, 3), np.uint8)] * 3)]
+        [None, False, True]
+    """
+
+    def __init__(self, name: str, values: Iterable[str | None]) -> None:
+        self._name = name
+        self._values = tuple(values)
+        for value in self._values:
+            if value is not None and not isinstance(value, str):
+                raise UsageError(
+                    f"ScriptedSignal: a value is {value!r:.60}; expected a text or None"
+                )
+
+    def replace_in(self, app: Application[Returned]) -> Application[Returned]:
+        """Returns a copy of *app* that gets these values. A frame beyond their end fails."""
+
+        @functools.wraps(app.function)  # keeps its parameters
+        def build_graph(camera: Camera, **params: Any) -> Returned:
+            mock = camera.apply(scripted_signal, values=self._values)
+            camera._node.build.mock_signals[self._name] = mock._node
+            return app.function(camera, **params)
+
+        scripted = copy.copy(app)
+        scripted.function = build_graph
+        return scripted
+
+
+@operator(version=1)
+def scripted_signal(frame: FrameView, info: FrameInfo, values: Sequence[str | None]) -> str | None:
+    if info.sequence > len(values):
+        raise ValueError(f"the signal's script ends after {format_count(len(values), 'frame')}")
+    return values[info.sequence - 1]
 
 
 @operator(version=1)

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.graph import parameters as check
-from edgesdk.graph.node import CAMERA_DETECTIONS, GraphNode, box_of
+from edgesdk.graph.node import CAMERA_DETECTIONS, SIGNAL, GraphNode, box_of
 from edgesdk.graph.parameters import Model, Points
 from edgesdk.graph.regions import MODES, keeps_state
 from edgesdk.graph.streams.base import ClassificationStream, EmbeddingStream, RawStream, Stream
@@ -49,6 +49,7 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
         build = self._node.build
         build.rates.append(rate)
         params: dict[str, Any] = {"fps": rate * build.pace}
+        build.samples.append({"fps": rate, "keyframes": keyframes})
         # Absent by default: the parameters are hashed into ids that key stored values.
         if keyframes or build.keyframes:
             params["keyframes"] = True
@@ -276,3 +277,23 @@ class Camera(Frames):
     def name(self) -> str:
         """Returns the camera's name, as in ``--camera NAME=URI``."""
         return self._node.build.camera
+
+    @check.call_checked
+    def signal(self, name: str) -> Stream[str | None]:
+        """Returns the text that the camera's signal *name* had at each frame's capture time.
+
+        The camera's configuration feeds it from an MQTT topic. It is None while it is unknown. A
+        run over recordings gets the stored values. If the application samples at one rate, the
+        stream has only those frames.
+
+        Examples:
+            >>> is_red = camera.signal("phase").equals("red")
+        """
+        params = {"name": check.text("signal", "name", name)}
+        build = self._node.build
+        build.asks_for_signals = True
+        frames = self if build.signal_sample is None else self.sample(**build.signal_sample)
+        node = build.mock_signals.get(name) or self._add(
+            SIGNAL, "value", "value", params, inputs=()
+        )
+        return Stream(node, frames._selectors)

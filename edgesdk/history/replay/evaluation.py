@@ -223,6 +223,9 @@ class Evaluation:
     def _evaluate(self, stage: Stage, frame: _Frame) -> None:
         if stage.planned.role == "inference":
             self._read_model_output(stage, frame)
+        elif stage.index in self._graph.signals:
+            signals = self._stored.signals(self._graph.camera, frame.info)
+            frame.values[stage.index] = signals.get(self._graph.signals[stage.index])
         elif isinstance(stage.step, Settle) and self._graph.stages[stage.inputs[-1]].crops:
             self._settle(stage, stage.step, frame)
         elif _can_run(stage, frame.values):

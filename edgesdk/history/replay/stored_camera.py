@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -16,12 +17,14 @@ from edgesdk.history.replay.updates import UpdatedValues
 from edgesdk.history.store.blank_history import BlankHistory
 from edgesdk.runtime.pipeline.score_heads import ScoreHeads
 from edgesdk.runtime.pipeline.services import Replay, Start
+from edgesdk.runtime.pipeline.signals import SIGNALS_KEY, SignalValues
 from edgesdk.runtime.pipeline.stages import Stage, StageGraph
 from edgesdk.runtime.pipeline.tracking import NO_TOTALS_KEY, RESTART_KEY
 from edgesdk.support.durations import format_time
 from edgesdk.support.records import Provenance
 from edgesdk.support.time_units import HOUR, SECOND
 
+_SIGNAL_REACH_S = 1.0
 _SAME_CLOCK_NS = 30 * SECOND  # a larger change between the two clocks is a reboot
 _GATE_AREAS = ("zone", "ignore", "ignore_until_entered")
 
@@ -91,6 +94,14 @@ class StoredCamera(BlankHistory, Replay):
 
     def rotation(self, camera: str, info: FrameInfo) -> int:
         return 0 if self._rotations is None else self._rotations.degrees.get(info.incarnation, 0)
+
+    def signals(self, camera: str, info: FrameInfo) -> SignalValues:
+        """A frame that was not sampled live has the values on which its neighbours agree."""
+        reach = math.ceil(_SIGNAL_REACH_S * max(info.frame_rate or 0, 1))
+        earlier, later = self.values.values_around(SIGNALS_KEY, info, reach)
+        if not isinstance(earlier, dict) or not isinstance(later, dict):
+            return {}
+        return {name: value for name, value in earlier.items() if later.get(name) == value}
 
     def start_between(self, camera: str, earlier: FrameInfo, later: FrameInfo) -> Start:
         has_restarted = self._noted_between(RESTART_KEY, earlier, later)

@@ -17,6 +17,7 @@ from edgesdk.history.replay.stored_camera import StoredCamera
 from edgesdk.history.store.blank_history import BlankHistory
 from edgesdk.history.store.values import StoredValue, ValueWriter
 from edgesdk.runtime.pipeline.services import Replay, Start
+from edgesdk.runtime.pipeline.signals import SignalValues
 from edgesdk.runtime.pipeline.stages import Stage
 from edgesdk.runtime.pipeline.stored_values import BY_BOX
 from edgesdk.runtime.pipeline.tracking import KEYS_BEYOND_PIXELS
@@ -100,6 +101,9 @@ class ReplayHistory(BlankHistory, Replay):
         detections = self.stored(camera).values.detections(operator, info)
         self.reused += detections is not None
         return detections
+
+    def signals(self, camera: str, info: FrameInfo) -> SignalValues:
+        return self.stored(camera).signals(camera, info)
 
     def start_between(self, camera: str, earlier: FrameInfo, later: FrameInfo) -> Start:
         return self.stored(camera).start_between(camera, earlier, later)

@@ -92,6 +92,10 @@ _FRAMES_OF_OPERATOR = """
 SELECT incarnation, sequence FROM vals WHERE operator=?
 UNION ALL SELECT incarnation, sequence FROM gates WHERE operator=?
 """
+_NEAREST_FRAMES = """
+SELECT max(CASE WHEN sequence<=?3 THEN sequence END), min(CASE WHEN sequence>=?3 THEN sequence END)
+FROM vals WHERE operator=?1 AND incarnation=?2 AND sequence BETWEEN ?3-?4 AND ?3+?4
+"""
 _LOG_INTERVAL_S = 60.0
 _LOCKS_FAULT = (
     "its file system refuses SQLite's locks; mount an SMB share with the option nobrl, or use NFS "
@@ -532,6 +536,19 @@ class ValueReader:
         except (WireError, LookupError, msgspec.MsgspecError) as error:
             log.warning("history: a value of %s is damaged: %s", folder, error)
             return None
+
+    def values_around(self, operator: str, info: FrameInfo, reach: int) -> tuple[Any, Any]:
+        """Returns the one value of *operator* in the nearest frames up to and from *info*, within
+        *reach* sequence numbers and its hour. Each is None if there is no such frame."""
+        key = operator, info.incarnation, info.sequence, reach
+        folder = hour_folder(self._camera, info.capture_utc_ns)
+        values = []
+        for sequence in self._fetch_one(folder, _NEAREST_FRAMES, key) or (None, None):
+            stored = None
+            if sequence is not None:
+                stored = self.value(operator, (info.incarnation, sequence), info.capture_utc_ns, 1)
+            values.append(None if stored is None else stored.values[0])
+        return values[0], values[1]
 
     def provenance(
         self, operator: str, frame: tuple[int, int], utc_ns: int

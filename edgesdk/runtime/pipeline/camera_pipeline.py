@@ -43,6 +43,7 @@ from edgesdk.runtime.pipeline.services import NO_DEADLINE_NS as NO_DEADLINE_NS
 from edgesdk.runtime.pipeline.services import FrameHistory as FrameHistory
 from edgesdk.runtime.pipeline.services import PipelineServices, replay_of
 from edgesdk.runtime.pipeline.services import Port as Port
+from edgesdk.runtime.pipeline.signals import SIGNALS_KEY, NodeSignals, SignalValues
 from edgesdk.runtime.pipeline.stages import RequestedOutputs, Stage, StageClock, StageGraph
 from edgesdk.support.records import Provenance
 from edgesdk.values import Detections
@@ -68,6 +69,7 @@ class CameraPipeline:
         queue: The camera's queue length.
         totals: The stored totals from which its counters continue.
         may_pause: Whether the camera sends nothing while nothing moves.
+        signals: Has the live values from outside the video.
         clock: Returns the monotonic time in nanoseconds, by which deadlines pass.
 
     Attributes:
@@ -88,6 +90,7 @@ class CameraPipeline:
         queue: int = 1,
         totals: TotalsStore | None = None,
         may_pause: bool = False,
+        signals: NodeSignals | None = None,
         clock: Callable[[], int] = time.monotonic_ns,
     ) -> None:
         self.graph = graph
@@ -100,6 +103,7 @@ class CameraPipeline:
         self.backlog = OperatorBacklog(graph, queue)
         self._longest_deadline_ns = max(graph.deadlines_ns.values())
         self._may_pause = may_pause
+        self._signals = signals or NodeSignals()
         self._queue = queue
         self._inferred_in_a_row = 0  # of the frames that have passed a sampler
         self._stage_clocks = clocks
@@ -116,6 +120,7 @@ class CameraPipeline:
         self.tracking = self._counting.tracking
         for app, stream in result_streams.items():  # a dead camera has no first frame to show them
             stream.last_outputs = stream.last_outputs or self._counting.stored_outputs(app)
+            stream.output_names = graph.output_names(app)
         self._failures = StageFailures(services.name, graph.camera, clock)
         self._runner = InferenceRunner(self, self._tasks, services, clocks, self._latencies, clock)
 
@@ -153,6 +158,7 @@ class CameraPipeline:
             self._stage_clocks,
             self._services,
             lossless=True,
+            signals=self._signals,
             clock=self._clock,
         )
         pipeline._runner.has_warned_of_downscaling = self._runner.has_warned_of_downscaling
@@ -202,6 +208,12 @@ class CameraPipeline:
         started_ns = available_ns if has_capture_time else now_ns
         pending_results = self._apply_verdicts(active.requested, info, started_ns)
 
+        is_sampled = any(requested.verdict != "skipped_sample" for requested in active.requested)
+        if is_sampled or active.stages:
+            signals = self._signals_of(info)
+            for index, name in self.graph.signals.items():
+                values[index] = signals.get(name)
+
         if active.stages:
             self.tracking.observe(active.stages, view, info)
             self._start_task(
@@ -211,12 +223,21 @@ class CameraPipeline:
         elif self.keep_pixels:
             self._services.observed(self.graph.camera, info, view, ())
 
-        is_sampled = any(requested.verdict != "skipped_sample" for requested in active.requested)
         if any(stage.planned.model is not None for stage in active.stages):
             self._inferred_in_a_row += 1
         elif is_sampled:
             self._inferred_in_a_row = 0
         return is_sampled
+
+    def _signals_of(self, info: FrameInfo) -> SignalValues:
+        """Returns a frame's signals. Live, it stores all, since a later program may use any."""
+        camera, history = self.graph.camera, self._services.history
+        if replay := replay_of(history):
+            return replay.signals(camera, info) if self.graph.signals else {}
+        signals = self._signals.at(camera, info.capture_mono_ns)
+        if signals and history is not None:
+            history.keep(camera, SIGNALS_KEY, info, [signals], ())
+        return signals
 
     def abandon(self) -> None:
         """Drops all frames in flight (``shutdown``)."""

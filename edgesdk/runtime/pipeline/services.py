@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from edgesdk.runtime.execution.request import LocalQueue, Outcome, Terms
     from edgesdk.runtime.pipeline.regions import SweepBudget
     from edgesdk.runtime.pipeline.score_heads import ScoreHeads
+    from edgesdk.runtime.pipeline.signals import SignalValues
     from edgesdk.runtime.pipeline.stages import Stage
 
 # A *lossless* source, such as a file at pace=fast, waits for the pipeline instead of losing frames.
@@ -151,6 +152,10 @@ class Replay:
     def camera_detections(self, camera: str, operator: str, info: FrameInfo) -> Detections | None:
         """Returns the list that the camera sent with the frame, if *operator* has stored it."""
         return None
+
+    def signals(self, camera: str, info: FrameInfo) -> SignalValues:
+        """Returns the signals that are known for the frame."""
+        return {}
 
     def start_between(self, camera: str, earlier: FrameInfo, later: FrameInfo) -> Start:
         """Returns what happened live between two frames of different incarnations."""

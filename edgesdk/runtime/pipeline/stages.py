@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from edgesdk.capture.demand import Rate
 from edgesdk.errors import EdgeError
 from edgesdk.graph.frames import FrameInfo, FrameView
-from edgesdk.graph.node import ANALYSED_BY_CAMERA, CAMERA_DETECTIONS
+from edgesdk.graph.node import ANALYSED_BY_CAMERA, CAMERA_DETECTIONS, SIGNAL
 from edgesdk.graph.operators.gate import Gate
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator, Step, Verdict
 from edgesdk.graph.regions import Layout
@@ -72,9 +72,9 @@ class Stage:
         tracker: For an operator that takes its context, the index of the tracker before it, or -1.
         thread: For a custom operator, the name of the thread that calls it.
         is_running: Whether that thread is calling it now.
-        step: The operator's instance, which holds its state and has a ``step`` method. Sources and
-            inferences have none. A stateful custom operator, whose constructor may open files, has
-            none until :meth:`start` or its first frame.
+        step: The operator's instance, which holds its state and has a ``step`` method. Sources,
+            signals and inferences have none. A stateful custom operator, whose constructor may open
+            files, has none until :meth:`start` or its first frame.
         has_imported_state: Whether its state came from another node, and has not been used yet.
     """
 
@@ -97,7 +97,7 @@ class Stage:
         self.box_sources = _sources_of(plan, self.boxes) if self.crops else []
         self.has_sampled_crops = self.crops and plan.operators[self.boxes].kind == "crop_sample"
 
-        has_step = planned.role not in ("source", "inference")
+        has_step = planned.role not in ("source", "inference") and planned.kind != SIGNAL
         starts_later = self.own and self.stateful
         self.step: Step | None = planned.start() if has_step and not starts_later else None
         self.has_imported_state = False
@@ -307,6 +307,7 @@ class StageGraph:
         stages: By index, in topological order.
         source: The index of the stage that yields the camera's frames.
         camera_detector: The stage of the camera's own detections, if an application uses them.
+        signals: The name of each signal that an application uses, by stage index.
         optional_inferences: Those of the better models in lists. ``inferences`` has the others.
         pixel_stages: The stages that hold a frame's pixels while they wait or run on another
             thread.
@@ -336,6 +337,11 @@ class StageGraph:
         }
         stages = self.stages.values()
         self.source = next((stage.index for stage in stages if stage.planned.role == "source"), -1)
+        self.signals: dict[int, str] = {
+            stage.index: stage.planned.params["name"]
+            for stage in stages
+            if stage.planned.kind == SIGNAL
+        }
         inferences = [stage for stage in stages if stage.planned.role == "inference"]
         self.camera_detector = next(
             (stage for stage in inferences if stage.planned.kind == CAMERA_DETECTIONS), None
@@ -579,6 +585,9 @@ class StageGraph:
         for planned, _ in self._sinks:
             entries.append((planned.application, planned.output, planned.operator))
         return entries
+
+    def output_names(self, app: str) -> Collection[str]:
+        return self._plan.outputs[app, self.camera].keys()
 
     def sinks_of(self, app: str) -> list[tuple[Sink, str]]:
         """Returns the sinks that *app* declares on this camera, with their output names."""

@@ -16,6 +16,7 @@ Kind = Literal[
     "unrecorded",
     "slow",
     "event_flood",
+    "signal",
     "stream",
     "listed_node",
     "disk",
@@ -89,6 +90,7 @@ KINDS: dict[Kind, KindRule] = {
         "A camera is analysed at well under its rate", _ALARM | Outlet.READYZ | Outlet.TOP, "camera"
     ),
     "event_flood": KindRule("An application reports too many events", _LOSS, "camera"),
+    "signal": KindRule("A camera's signal is unknown", _ALARM | _CLUSTER_ADVICE, "camera"),
     "stream": KindRule(
         "Either a firmware's small frames or its encoded video have stopped",
         _CLUSTER_ADVICE | Outlet.READYZ,
