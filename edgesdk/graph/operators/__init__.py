@@ -101,6 +101,7 @@ OPERATORS: Mapping[str, OperatorSpec] = {
     "analysed_by_camera": OperatorSpec("sample:AnalysedByCamera"),
     "attach": OperatorSpec("detections:Attach"),
     "burst": OperatorSpec("sample:Burst"),
+    "changes": OperatorSpec("reporting.states:Changes"),
     "count": OperatorSpec(
         "count:TrackCount",
         version=2,
@@ -115,6 +116,7 @@ OPERATORS: Mapping[str, OperatorSpec] = {
         fields={"tracks": "dwell_times", "now": "int", "mean": "duration", "max": "duration"},
         counts="zone",
     ),
+    "equals": OperatorSpec("reporting.states:Equals"),
     EVENT_COUNT: OperatorSpec(
         "reporting.event_count:EventCount",
         fields={"total": "total", "events": "events"},

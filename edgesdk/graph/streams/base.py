@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from typing_extensions import Self
 
     from edgesdk.graph.custom import Applicable
+    from edgesdk.graph.events import Event
     from edgesdk.graph.streams.detections import DetectionStream
     from edgesdk.sinks.base import RecordWriter
 
@@ -226,6 +227,59 @@ class Stream(Generic[V]):
 
         node = self._add("window", "stateful", "measurement", params)
         return MeasurementStream(node, self._selectors)
+
+    @check.call_checked
+    def equals(self, text: Sequence[str] | str) -> Stream[bool | None]:
+        """Returns whether each value is exactly *text*, or one of a list. It is None where the
+        value is None, so an unknown signal gives an unknown condition.
+
+        Examples:
+            >>> must_stop = camera.signal("phase").equals(["red", "red and amber"])
+        """
+        self._check_has_states("equals")
+        texts = [text] if isinstance(text, str) else text
+        is_list = isinstance(texts, list | tuple) and bool(texts)
+        if not is_list or not all(isinstance(one, str) for one in texts):
+            raise check.wrong("equals", "text", text, 'a text such as "1", or a list of texts')
+        return Stream(
+            self._add("equals", "value", "value", {"texts": list(texts)}), self._selectors
+        )
+
+    @check.call_checked
+    def changes(
+        self, *, after: float | str = 0, initial: bool | str | None = None, label: str | None = None
+    ) -> Stream[list[Event]]:
+        """Turns the changes of a boolean or a short text into events. None is no state.
+
+        An event has the new text as its label, and the last one as its field ``previous``.
+
+        Args:
+            after: The capture time for which a new state must last.
+            initial: The state before the first frame. By default, that is False for booleans, and
+                the first lasting text, which is then no change.
+            label: The label of True, whose opposite is ``not LABEL``. The default is ``on`` and
+                ``off``.
+
+        Examples:
+            >>> alarms = camera.signal("door").changes(after="30s", initial="closed")
+        """
+        self._check_has_states("changes")
+        if initial is not None and not isinstance(initial, bool | str):
+            raise check.wrong("changes", "initial", initial, "a boolean or a text")
+        params = {
+            "after_ns": check.seconds("changes", "after", after, zero=True),
+            "initial": initial,
+            "label": None if label is None else check.text("changes", "label", label),
+        }
+        return Stream(self._add("changes", "stateful", "events", params), self._selectors)
+
+    def _check_has_states(self, operator: str) -> None:
+        if self._node.output_kind != "value":
+            raise graph_error(
+                operator,
+                f"needs booleans or texts, and this is a stream of {self._node.output_kind}; apply "
+                "an operator that returns one",
+            )
 
     @check.call_checked
     def to_jsonl(self, path: str, *, name: str | None = None) -> Self:

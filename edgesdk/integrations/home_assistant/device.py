@@ -208,7 +208,7 @@ class DevicePublisher:
     def _output_entities(
         self,
         streams: set[StreamName],
-        numbers: dict[StreamName, dict[str, float]],
+        numbers: dict[StreamName, dict[str, float | str]],
         details: NodeDetails,
     ) -> dict[str, StreamName]:
         """Returns the stream of each output entity. The numbers of a custom operator are unknown

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
+from edgesdk.graph.events import MAX_TEXT_LENGTH
 from edgesdk.integrations.home_assistant.outputs import Quantity, output_name
 from edgesdk.integrations.object_events import EVENT_TYPES
 from edgesdk.integrations.problems import StreamName, camera_problems, stream_problem
@@ -93,6 +94,9 @@ _SENSORS: dict[Quantity, dict[str, Any]] = {
     "km/h": {**_MEASURED, "dev_cla": "speed", "unit_of_meas": "km/h"},
     "mph": {**_MEASURED, "dev_cla": "speed", "unit_of_meas": "mph"},
 }
+# These end the names of states, so that the name alone gives the type of an inherited entity.
+_BOOLEAN = "(boolean)"
+_TEXT = "(text)"
 _ALARMS = {"blind": "Detection unavailable", "problem": "Problem"}
 _ENTITIES: dict[str, dict[str, Any]] = {
     "boxes": {**_MEASURED, "name": "Nodes online", "ic": "mdi:server-network"},
@@ -199,6 +203,9 @@ def components(
         component["avty_t"] = availability_topic(device)
 
     for name, stream in outputs.items():
+        if name.endswith((_BOOLEAN, _TEXT)):
+            by_key[_key(name)] = _state_sensor(device, now, stream, name)
+            continue
         quantity = details.numbers[name][1] if name in details.numbers else "number"
         sensor = {
             **_SENSORS[quantity],
@@ -217,6 +224,19 @@ def components(
             "val_tpl": f"{{{{ 'ON' if {_lookup('occupied', zone)} else 'OFF' }}}}",
         }
     return {key: {**component, "uniq_id": f"{device}_{key}"} for key, component in by_key.items()}
+
+
+def _state_sensor(device: str, now: NodeSnapshot, stream: StreamName, name: str) -> dict[str, Any]:
+    """Returns the entity of a boolean or a text. Home Assistant takes ``None`` for unknown."""
+    output, _, value_type = name.rpartition(" ")
+    value = _lookup("outputs", name)
+    if value_type == _BOOLEAN:
+        value = f"none if {value} is none else 'ON' if {value} else 'OFF'"
+    return {
+        "p": "binary_sensor" if value_type == _BOOLEAN else "sensor",
+        **_of_stream(device, now, stream, output),
+        "val_tpl": f"{{{{ {value} }}}}",
+    }
 
 
 def _alarm(device: str, name: str, reason: str) -> dict[str, Any]:
@@ -259,16 +279,17 @@ def stream_of(name: str, streams: Collection[StreamName]) -> StreamName | None:
     return max(matching, key=lambda stream: len(stream[0] + stream[1]), default=None)
 
 
-def stream_outputs(now: NodeSnapshot) -> dict[StreamName, dict[str, float]]:
-    """Returns the numbers in each stream's last outputs, by names such as ``door people now``."""
-    by_stream: dict[StreamName, dict[str, float]] = {}
+def stream_outputs(now: NodeSnapshot) -> dict[StreamName, dict[str, float | str]]:
+    """Returns the numbers and states in each stream's last outputs, by names such as ``door people
+    now``."""
+    by_stream: dict[StreamName, dict[str, float | str]] = {}
     for app, summary in now.applications.items():
         for camera, frames in summary.cameras.items():
-            numbers: dict[str, float] = {}
+            numbers: dict[str, float | str] = {}
             by_stream[app, camera] = numbers
             for output, value in frames.outputs.items():
                 prefix = output_name((app, camera), output)
-                numbers.update({f"{prefix} {name}": n for name, n in _numbers(value)})
+                numbers.update({f"{prefix} {name}": n for name, n in _values(value)})
     return by_stream
 
 
@@ -358,8 +379,12 @@ def _pool_state(pool: PoolView) -> dict[str, Any]:
     }
 
 
-def _numbers(output: Any) -> list[tuple[str, float]]:
-    """Returns what is countable in an output (``to_json()`` of :mod:`edgesdk.values`)."""
+def _values(output: Any) -> list[tuple[str, float | str]]:
+    """Returns an output's state, or what is countable in it (``to_json()`` of a value)."""
+    if isinstance(output, bool):
+        return [(_BOOLEAN, output)]
+    if isinstance(output, str) and len(output) <= MAX_TEXT_LENGTH:
+        return [(_TEXT, output)]
     if not isinstance(output, dict):
         return []
     if output.get("type") == "detections":

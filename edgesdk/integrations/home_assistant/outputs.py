@@ -65,11 +65,12 @@ def planned_measures(
 
 
 def custom_outputs(plan: ExecutionPlan) -> list[str]:
-    """Returns the :func:`output_name` of each output of a custom operator."""
+    """Returns the :func:`output_name` of each output of a custom operator, and of each state."""
     names = []
     for stream, outputs in plan.outputs.items():
         for output, index in outputs.items():
-            if plan.operators[index].custom is not None:
+            operator = plan.operators[index]
+            if operator.custom is not None or operator.gives == "value":
                 names.append(output_name(stream, output))
     return names
 

@@ -164,7 +164,7 @@ def _tracked_outputs(plan: ExecutionPlan) -> Iterator[_Output]:
         for name, index in indices.items():
             chain = _chain_of(plan, index)
             # A custom operator may give track ids to detections.
-            if any(one.gives == "tracks" or one.custom is not None for one in chain):
+            if any(one.gives in ("tracks", "events") or one.custom is not None for one in chain):
                 last = chain[0]
                 key = "zones" if last.is_zone else _KEYS.get(last.counts or "", "")
                 has_ground = key == "lines" and "ground" in last.params
@@ -214,7 +214,7 @@ def _classes_of(chain: Sequence[PlannedOperator]) -> frozenset[str] | None:
     """Returns the classes that reach the end of *chain*, or None if any may."""
     allowed: list[frozenset[str]] = []
     for operator in chain:
-        if operator.custom is not None:
+        if operator.custom is not None or operator.gives == "events":
             break
         names = operator.params.get("classes") if operator.kind == "filter" else None
         if operator.kind == "detect" and operator.model is not None:

@@ -44,6 +44,14 @@ function numbers(output) {
   return Object.entries(output).filter(([, value]) => typeof value === "number");
 }
 
+const MAX_STATE_LENGTH = 200;
+
+function stateText(output) {
+  if (output === null) return "unknown";
+  if (typeof output === "boolean") return output ? "yes" : "no";
+  return typeof output === "string" && output.length <= MAX_STATE_LENGTH ? output : "";
+}
+
 function lastEventText(output, { label, fields, utc_ms: ms }) {
   const values = Object.entries(fields).map(([name, value]) => `, ${name}: ${typeof value === "number" ? number.format(value) : value}`);
   return `Last of ${output}: ${label} at ${new Date(ms).toLocaleString([], { dateStyle: "short", timeStyle: "medium" })}${values.join("")}`;
@@ -55,6 +63,11 @@ function showApplication(name, counted) {
   section.querySelector("h3").textContent = name + rung;
   const outputs = section.querySelector(".outputs");
   for (const [output, value] of Object.entries(counted.outputs)) {
+    if (stateText(value)) {
+      const figure = element("div", "state-output");
+      figure.append(element("b", "", stateText(value)), element("span", "", output));
+      outputs.append(figure);
+    }
     for (const [field, count] of numbers(value)) {
       const figure = element("div");
       figure.append(element("b", "", number.format(count)), element("span", "", `${output} ${field}`));
