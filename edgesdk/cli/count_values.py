@@ -37,7 +37,7 @@ def print_values(report: CountReport, *, with_histograms: bool) -> None:
                 _distributions(counter.total).items() if counter.kind == kind else ()
             ):
                 numbers = values.count, values.without_value, *_percentiles(values)
-                rows.append([f"{counter.title}: {counter.name}", label, *numbers])
+                rows.append([counter.heading, label, *numbers])
         if rows:
             print(title)
             columns = [kind, "class", "measured", "without value", "median", "85th percentile"]
@@ -52,7 +52,7 @@ def _print_events(report: CountReport) -> None:
     rows = []
     for counter in report.counters:
         for label, (count, _) in counter.total.classes.items() if counter.kind == "events" else ():
-            rows.append([f"{counter.title}: {counter.name}", label, count])
+            rows.append([counter.heading, label, count])
     if rows:
         print("Events")
         print_table(["output", "label", "events"], rows)
@@ -65,7 +65,7 @@ def _print_attributes(report: CountReport) -> None:
         for label, by_name in (counter.total.attributes or {}).items():
             for name, values in by_name.items():
                 for value, (inward, outward) in values.items():
-                    subject = f"{counter.title}: {counter.name}", label, name, value or "(unsure)"
+                    subject = counter.heading, label, name, value or "(unsure)"
                     if inward or outward:
                         rows.append([*subject, inward, outward if counter.kind == "line" else "-"])
     if rows:

@@ -56,6 +56,7 @@ def counts(
     name: Annotated[
         str, Option("--name", metavar="NAME", help="Only this line, zone or output.")
     ] = "",
+    app: Annotated[str, Option("--app", metavar="NAME", help="Only this application.")] = "",
     config: ConfigFile = None,
     history: HistoryFolder = None,
     as_csv: Annotated[bool, Option("--csv", help="Print CSV for spreadsheets.")] = False,
@@ -109,7 +110,7 @@ def counts(
     """
     from edgesdk.cli.places import set_occupancy
     from edgesdk.cli.site_time import settings_in_site_time
-    from edgesdk.history.counts.report import with_only_place
+    from edgesdk.history.counts.report import with_only_app, with_only_place
     from edgesdk.history.counts.report_csv import report_csv
     from edgesdk.support.records import print_line
 
@@ -121,11 +122,11 @@ def counts(
         raise UsageError("--model needs --recompute and a detector: --recompute --model yolox-s")
     if model and as_csv:
         raise UsageError("--csv has columns for one count; use --json with --model")
-    if place and (recompute or camera or name):
-        raise UsageError("--place excludes --camera, --name and --recompute")
+    if place and (recompute or camera or name or app):
+        raise UsageError("--place excludes --camera, --name, --app and --recompute")
 
-    if compare is not None and (as_csv or place or step):
-        raise UsageError("--compare excludes --csv, --place and --by")
+    if compare is not None and (as_csv or place or step or app):
+        raise UsageError("--compare excludes --csv, --place, --app and --by")
 
     settings = settings_in_site_time(config)
     if compare is not None:
@@ -164,6 +165,9 @@ def counts(
         from edgesdk.cli.recount import recomputed_report
 
         report = recomputed_report(settings, history, report, camera, name)
+    if app:
+        report = with_only_app(report, app)
+        other = other and with_only_app(other, app)
 
     for node, reason in report.absent.items():
         print(f"warning: counts that only node {node} has are missing: {reason}", file=sys.stderr)
@@ -281,7 +285,7 @@ def _print_totals(report: CountReport, *, is_timed: bool) -> None:
         status = list(counter.total.status)
         if _is_before_set_up(counter, report.periods[0][0]):
             status.append(f"counted since {_label(str(counter.since), 'hour')}")
-        label = f"{counter.title}: {counter.name}"
+        label = counter.heading
         rows.append(_row(label, counter.total, [counter.previous_total.came_in], status))
 
     days = report.first if report.first == report.last else f"{report.first} to {report.last}"

@@ -540,6 +540,7 @@ class NotificationConfig(msgspec.Struct, frozen=True, kw_only=True):
             labels.
         attributes: Report only objects and events with these attributes, such as
             ``{ colour = "red" }``. A list has alternatives: ``{ colour = ["red", "orange"] }``.
+        app: Report only what the application of this name outputs. Default: all applications.
     """
 
     url: Annotated[str, OnReload.AT_ONCE]
@@ -564,6 +565,9 @@ class NotificationConfig(msgspec.Struct, frozen=True, kw_only=True):
     longer_than: Annotated[Duration | None, OnReload.AT_ONCE] = None
     events: Annotated[_Names, OnReload.AT_ONCE] = ()
     attributes: Annotated[_Attributes, OnReload.AT_ONCE] = {}
+    app: Annotated[Annotated[str, _text("an application's name", 200)] | None, OnReload.AT_ONCE] = (
+        None
+    )
 
     @property
     def has_threshold(self) -> bool:

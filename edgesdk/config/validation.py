@@ -46,6 +46,7 @@ _OBJECT_KEYS = (
     "longer_than",
     "events",
     "attributes",
+    "app",
 )
 
 

@@ -73,11 +73,22 @@ def merge_events(
         "zones": sorted({zone for page in pages.values() for zone in page.zones or ()}),
         "outputs": sorted({name for page in pages.values() for name in page.outputs}),
         "attributes": sorted({text for page in pages.values() for text in page.attributes}),
+        "apps": _apps_by_camera(pages),
         "cameras": _cameras(pages),
         "nodes": sorted(node for node, page in pages.items() if page.cameras is not None),
         "absent": absent,
         "notes": notes,
     }
+
+
+def _apps_by_camera(pages: Mapping[str, NodeEvents]) -> dict[str, list[str]]:
+    """Returns the applications of each camera that has several on one node."""
+    apps: dict[str, set[str]] = {}
+    for page in pages.values():
+        for camera, names in page.apps.items():
+            if len(names) > 1:
+                apps.setdefault(camera, set()).update(names)
+    return {camera: sorted(names) for camera, names in apps.items()}
 
 
 def _is_duplicate(event: EventRow, pages: Mapping[str, NodeEvents]) -> bool:

@@ -54,6 +54,7 @@ class NodeEvents(msgspec.Struct):
     places: dict[BoundedName, BoundedName] | None = None
     outputs: list[BoundedName] = []
     attributes: list[BoundedName] = []
+    apps: dict[BoundedName, list[BoundedName]] = {}
 
 
 @dataclass(frozen=True, eq=False)

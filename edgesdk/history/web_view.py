@@ -350,7 +350,7 @@ class HistoryPage:
         query = EVENTS.read_body({**body, **limits_of(body, unit), **own, "knows_events": True})
         pages, absent = self._ask_all(EVENTS, query)
         for page in pages.values():  # earlier releases ignore these filters, and have no values
-            page.events = [event for event in page.events if query.output in ("", event.output)]
+            page.events = [event for event in page.events if query.is_of_output(event)]
             if not all(map(query.has_values_of, page.events)):
                 page.events, page.next = [], None
         span = query.start_us / 1000, query.end_us / 1000
@@ -370,7 +370,7 @@ class HistoryPage:
         """
         from edgesdk.history.counts.node_counts import CountRequest
         from edgesdk.history.counts.periods import CountQuery, report_periods
-        from edgesdk.history.counts.report import merge_counts, with_only_place
+        from edgesdk.history.counts.report import merge_counts, with_only_app, with_only_place
         from edgesdk.history.operation_body import converted
         from edgesdk.history.view_requests import COUNTS
 
@@ -392,6 +392,8 @@ class HistoryPage:
         report = merge_counts(periods, answers, absent, self._owner_periods(), now_s, unit)
         if not report.counters and not self.has_history:
             report.notes.append(_NO_HISTORY)
+        if query.app:
+            report = with_only_app(report, query.app)
         return with_only_place(report, query.place) if query.place else report
 
     def _counts_csv(self, body: Mapping[str, Any]) -> Iterator[bytes]:

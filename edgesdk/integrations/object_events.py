@@ -46,7 +46,7 @@ class ObjectEvent(NamedTuple):
     """Holds the *attributes* that Home Assistant receives, and the object's *box* in pixels if it
     is visible. An application's own event has the *other_tracks* and their *other_boxes*. The
     attribute ``speed`` is in metres per second. An object *was_there* if a restart, a failover or a
-    pan has brought it into view."""
+    pan has brought it into view. It *is_repeat* if another application has reported it."""
 
     attributes: dict[str, Any]
     box: list[float] | None
@@ -54,6 +54,7 @@ class ObjectEvent(NamedTuple):
     was_there: bool = False
     other_tracks: Sequence[TrackKey] = ()
     other_boxes: Sequence[list[float] | None] = ()
+    is_repeat: bool = False
 
     @property
     def boxes(self) -> list[list[float] | None]:
@@ -112,7 +113,8 @@ class ObjectEvents:
     def __init__(self, *, is_continued: bool = False) -> None:
         self._is_continued = is_continued
         self._started_apps: set[str] = set()
-        self._reported: dict[Hashable, None] = {}  # the one seen longest ago comes first
+        # The applications that have reported each event. The one seen longest ago comes first.
+        self._reported: dict[Hashable, set[str]] = {}
 
     def update(
         self,
@@ -121,8 +123,8 @@ class ObjectEvents:
         outputs: Mapping[str, Any],
         on_stay: Callable[[ObjectEvent], None] | None = None,
     ) -> list[ObjectEvent]:
-        """Returns the new events in a result of *app* with these *outputs*. Applications that
-        share a tracker, and a zone or line of the same name, report each object once.
+        """Returns the new events in a result of *app* with these *outputs*. Of applications that
+        share a tracker, and a zone or line of the same name, all but the first report repeats.
 
         *on_stay* gets the event ``entered`` of each visible object in a zone, new or not.
         """
@@ -135,10 +137,11 @@ class ObjectEvents:
         for output, index in origin.outputs.items():
             if index in operators and operators[index].counts == "events":
                 key: Hashable = _identity(stages[index]), output, origin.frame
-                if outputs[output].fields["events"] and key not in self._reported:
+                if outputs[output].fields["events"]:
                     tracker = _tracker_of(operators[index].inputs[-1], stages, origin)
-                    events += _own_events(app, output, outputs[output], tracker)
-                    self._remember(key)
+                    for event in _own_events(app, output, outputs[output], tracker):
+                        events.append(event._replace(is_repeat=key in self._reported))
+                    self._remember(key, app)
                 continue
 
             tracked = _tracked_inputs(index, operators, origin)
@@ -163,9 +166,10 @@ class ObjectEvents:
                 )
                 is_suspended = was_there and not isinstance(place, _Crossing)
                 key = tracker, place, track
-                if key not in self._reported and not is_suspended:
-                    events.append(_event(app, tracks, (tracker, track), rows.get(track), details))
-                self._remember(key)
+                if app not in self._reported.get(key, ()) and not is_suspended:
+                    event = _event(app, tracks, (tracker, track), rows.get(track), details)
+                    events.append(event._replace(is_repeat=key in self._reported))
+                self._remember(key, app)
 
                 if on_stay is not None and "zone" in details and track in rows:
                     stay = _event(app, tracks, (tracker, track), rows[track], details)
@@ -175,9 +179,10 @@ class ObjectEvents:
                     on_stay(stay._replace(was_there=was_there))
         return events
 
-    def _remember(self, key: Hashable) -> None:
-        self._reported.pop(key, None)  # so that it moves to the end
-        self._reported[key] = None
+    def _remember(self, key: Hashable, app: str) -> None:
+        apps = self._reported.pop(key, set())  # so that it moves to the end
+        apps.add(app)
+        self._reported[key] = apps
         if len(self._reported) > _MAX_REMEMBERED:
             del self._reported[next(iter(self._reported))]
 

@@ -28,8 +28,8 @@ _Time = Annotated[str, Meta(max_length=100)]
 
 
 class CountQuery(msgspec.Struct, frozen=True, kw_only=True):
-    """Selects the time from *first* to *last*, and one *camera* and *name* or all, or else one
-    *place*. Each is a whole day, by default today, or a time at a quarter of an hour. *step*
+    """Selects the time from *first* to *last*, and one *camera*, *app* and *name* or all, or else
+    one *place*. Each is a whole day, by default today, or a time at a quarter of an hour. *step*
     defaults to hours for up to two days."""
 
     first: _Time | None = msgspec.field(default=None, name="from")
@@ -38,6 +38,7 @@ class CountQuery(msgspec.Struct, frozen=True, kw_only=True):
     camera: Annotated[str, Meta(max_length=1000)] = ""
     name: Annotated[str, Meta(max_length=1000)] = ""
     place: Annotated[str, Meta(max_length=1000)] = ""
+    app: Annotated[str, Meta(max_length=1000)] = ""
 
 
 class ReportPeriods(NamedTuple):

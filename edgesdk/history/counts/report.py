@@ -69,6 +69,7 @@ class CounterReport(msgspec.Struct, kw_only=True):
     *periods* has one item per period of the report, and *total* their sum. *previous* and
     *previous_total* are of the same times a week earlier. *since* is when the camera was set up,
     and is there only if some of those times are before it. They do not count as missing.
+    It *is_among_apps* if another application has counted on its camera too.
     """
 
     node: str
@@ -83,6 +84,12 @@ class CounterReport(msgspec.Struct, kw_only=True):
     periods: list[CountFigures]
     previous: list[CountFigures]
     since: str | msgspec.UnsetType = msgspec.UNSET
+    is_among_apps: bool = False
+
+    @property
+    def heading(self) -> str:
+        """Returns its camera and name, and its application unless that is the only one."""
+        return f"{self.title}: {self.name}" + (f" ({self.app})" if self.is_among_apps else "")
 
     @property
     def all_figures(self) -> list[CountFigures]:
@@ -203,6 +210,16 @@ def with_only_place(report: CountReport, name: str) -> CountReport:
             remedy = "; it needs a [places.NAME] table on a node that is running"
         raise UsageError(". ".join([*report.notes, f"no place {name!r} was found{remedy}"]))
     return msgspec.structs.replace(report, counters=[], places=places)
+
+
+def with_only_app(report: CountReport, app: str) -> CountReport:
+    """Returns *report* without its places and other applications. A note says if *app* has none."""
+    counters = [counter for counter in report.counters if counter.app == app]
+    notes = list(report.notes)
+    if not counters and report.complete:
+        remedy = did_you_mean(app, {counter.app for counter in report.counters})
+        notes.append(f"the application {app!r} has no counts here in this period{remedy}")
+    return msgspec.structs.replace(report, counters=counters, places=[], notes=notes)
 
 
 def _merged_answers(
@@ -330,7 +347,10 @@ def _distinguish(counters: Sequence[CounterReport]) -> None:
     title_uses = Counter(title for title, _, _ in cameras)
     kind_counts = Counter((one.camera, one.node, one.app, one.name) for one in counters)
     app_counts = Counter((camera, node, name) for camera, node, _, name in kind_counts)
+    apps = {(one.camera, one.node, one.app) for one in counters}
+    apps_per_camera = Counter((camera, node) for camera, node, _ in apps)
     for counter in counters:
+        counter.is_among_apps = apps_per_camera[counter.camera, counter.node] > 1
         has_other_kind = kind_counts[counter.camera, counter.node, counter.app, counter.name] > 1
         if title_uses[counter.title] > 1:
             counter.title += f" ({'@'.join(filter(None, (counter.camera, counter.node)))})"

@@ -13,6 +13,7 @@ from edgesdk.support.web.spreadsheet import csv_chunks
 if TYPE_CHECKING:
     from edgesdk.history.counts.report import CounterReport, CountFigures, CountReport
 
+_APP_COLUMN = "application"
 _COUNT_COLUMNS = ("start", "end", "camera", "name", "class", "in", "out", "status")
 
 _Cells = dict[str, object]  # by column
@@ -20,11 +21,14 @@ _Cells = dict[str, object]  # by column
 
 def report_csv(report: CountReport, *, of_places: bool = False) -> Iterator[bytes]:
     """Yields the file in chunks. It has a row for every period, counter and class. Columns for
-    origins, speeds, stays and attributes follow the counts if the report has any."""
+    origins, speeds, stays and attributes follow the counts if the report has any. The last one
+    names the application if a camera has several."""
     if of_places:
         return places_csv(report.places, report.periods)
 
     columns = _value_columns(report)
+    if any(counter.is_among_apps for counter in report.counters):
+        columns.append(_APP_COLUMN)
     return csv_chunks((*_COUNT_COLUMNS, *columns), _rows(report, columns))
 
 
@@ -36,6 +40,7 @@ def _rows(report: CountReport, value_columns: Sequence[str]) -> Iterator[tuple[o
             for label in labels or _other_classes(counter):
                 inward, outward = figures.classes.get(label, (0, 0))
                 values = _value_cells(figures, label, report.speed_unit)
+                values[_APP_COLUMN] = counter.app
                 yield (
                     *(start, end, counter.title, counter.name, label),
                     None if figures.came_in is None else inward,

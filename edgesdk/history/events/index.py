@@ -112,7 +112,7 @@ class EventIndex:
         oldest_us = min(hours, default=0)
         for hour_us in hours:
             headers = self._headers_of_hour(hours, hour_us, lacks_label)
-            _add_names(page, headers.values())
+            _add_names(page, headers)
             matches = self._matches_of_hour(query, hour_us, headers)
             page.events.extend(newest_rows(node, matches, query))
             if len(page.events) > query.limit:
@@ -213,13 +213,13 @@ class EventIndex:
         previous_hour_us = newest_hour_us - HOUR_US
 
         pipelines: dict[tuple[str, str], list[ResultFiles]] = {}  # their files, newest first
-        headers: list[CacheHeader] = []
+        headers: dict[ResultFiles, CacheHeader] = {}
         unread_bytes: dict[ResultFiles, int] = {}
         for folder in hours[newest_hour_us]:
             for files in _files_in([folder, _other_hour(folder, previous_hour_us)]):
                 pipelines.setdefault((files.camera, files.app), []).append(files)
                 header = self._stored_header(files) or CacheHeader()
-                headers.append(header)
+                headers[files] = header
                 unread_bytes[files] = files.lines - header.read
         if sum(unread_bytes.values()) <= _BACKLOG_BYTES:
             return None
@@ -233,8 +233,8 @@ class EventIndex:
         is_slow = max(unread_bytes.values()) > _INLINE_BYTES
         page = _page_of_latest(query, node, list(pipelines.values()), previous_hour_us, is_slow)
         if page is not None:
-            for header in headers:
-                page.choices.add_header(header)
+            for files, header in headers.items():
+                page.choices.add_header(files, header)
         return page
 
     def _lacks_label(self, label: str, files: ResultFiles) -> bool:
@@ -445,7 +445,7 @@ def _page_of_latest(
             if events is None:
                 return None
             for event in events:
-                page.choices.add_event(event)
+                page.choices.add_event(pipeline_hours[0], event)
                 if query.selects(event):
                     matches.append((pipeline_hours[0], event))
 
@@ -457,9 +457,9 @@ def _page_of_latest(
     return None
 
 
-def _add_names(page: FoundEvents, headers: Iterable[CacheHeader]) -> None:
-    for header in headers:
-        page.choices.add_header(header)
+def _add_names(page: FoundEvents, headers: Mapping[ResultFiles, CacheHeader]) -> None:
+    for files, header in headers.items():
+        page.choices.add_header(files, header)
         if header.error:
             page.notes.append(header.error)
 

@@ -60,6 +60,7 @@ class EventQuery(msgspec.Struct, frozen=True, kw_only=True):
     limit: Annotated[int, msgspec.Meta(ge=1, le=MAX_EVENTS)] = 50
     faster_than: Measured | None = None
     longer_than: Measured | None = None
+    app: _Text = ""
     output: _Text = ""
     attribute: _Text = ""
     knows_events: bool = False
@@ -78,6 +79,9 @@ class EventQuery(msgspec.Struct, frozen=True, kw_only=True):
             and (self.knows_events or event.own is None)
             and (not self.label or event.label.casefold() == self.label.casefold())
         )
+
+    def is_of_output(self, event: EventRow) -> bool:
+        return self.app in ("", event.app) and self.output in ("", event.output)
 
     def has_values_of(self, event: EventRow) -> bool:
         """Returns whether *event* has the kind, attribute, speed and stay that are sought."""
@@ -153,14 +157,18 @@ class FilterChoices:
     zones: set[str] = field(default_factory=set)
     outputs: set[str] = field(default_factory=set)
     attributes: set[str] = field(default_factory=set)
+    apps: dict[str, set[str]] = field(default_factory=dict)  # by camera
 
-    def add_header(self, header: CacheHeader) -> None:
+    def add_header(self, files: ResultFiles, header: CacheHeader) -> None:
+        if header.tracks or header.crossings or header.own_events:
+            self.apps.setdefault(files.camera, set()).add(files.app)
         self.labels |= header.labels
         self.zones |= header.zones
         self.outputs |= header.outputs
         self.attributes |= header.attributes
 
-    def add_event(self, event: StoredEvent) -> None:
+    def add_event(self, files: ResultFiles, event: StoredEvent) -> None:
+        self.apps.setdefault(files.camera, set()).add(files.app)
         self.labels.add(event.label)
         self.zones.update(event.zones)
         self.outputs.update(event.outputs if event.crossing else ())
@@ -180,10 +188,12 @@ class FoundEvents(NamedTuple):
 
 
 def newest_rows(node: str, matches: Iterable[EventMatch], query: EventQuery) -> list[EventRow]:
-    """Returns the *matches* with the query's zone, identity and values after the previous page,
-    in order and each once."""
+    """Returns the *matches* with the query's application, zone, identity and values after the
+    previous page, in order and each once."""
     rows_by_key: dict[tuple[object, ...], EventRow] = {}
     for files, event in matches:
+        if query.app not in ("", files.app):
+            continue
         # Applications that share a tracker report the same track. Without a box, an equal id in
         # another zone may be that of another tracker.
         lines = event.outputs if event.crossing else None
@@ -198,7 +208,7 @@ def newest_rows(node: str, matches: Iterable[EventMatch], query: EventQuery) -> 
     rows = []
     for row in rows_by_key.values():
         has_zone = not query.zone or query.zone in row.zones
-        has_names = query.identity in ("", row.identity) and query.output in ("", row.output)
+        has_names = query.identity in ("", row.identity) and query.is_of_output(row)
         if row.position < query.before and has_zone and has_names and query.has_values_of(row):
             rows.append(row)
     return sorted(rows, key=lambda row: row.position, reverse=True)

@@ -119,6 +119,7 @@ class ActivityTracker:
     def _take(self, stream: StreamName, origin: ResultOrigin, outputs: Mapping[str, Any]) -> None:
         app, camera = stream
         events = self._objects.update(app, camera, origin, outputs)
+        events = [event for event in events if not event.is_repeat]
         if events:
             view = origin.view if self._allows_image(camera) else None
             when_detailed(view, partial(self._queue_events, camera, events, view))

@@ -28,6 +28,7 @@ class _Output(NamedTuple):
     """
 
     camera: str
+    app: str
     name: str
     key: str
     classes: frozenset[str] | None
@@ -66,6 +67,13 @@ def _faults(rule: NotificationConfig, outputs: Sequence[_Output]) -> Iterator[st
             "as edgesdk.programs:watch"
         )
         return
+
+    apps = {output.app for output in outputs}
+    if rule.app and rule.app not in apps:
+        remedy = _nearest_name(rule.app, apps)
+        yield f".app: {rule.app!r} never fires: none of its cameras has that application{remedy}"
+        return
+    outputs = [output for output in outputs if rule.app in (None, output.app)]
 
     for key, noun in _NOUNS.items():
         known = {output.name for output in outputs if output.key == key}
@@ -170,7 +178,7 @@ def _tracked_outputs(plan: ExecutionPlan) -> Iterator[_Output]:
                 has_ground = key == "lines" and "ground" in last.params
                 may_pause = _may_pause(plan, plan.selectors[app, camera][name])
                 traits = _classes_of(chain), has_ground, may_pause, _attributes_of(plan, chain)
-                yield _Output(camera, name, key, *traits)
+                yield _Output(camera, app, name, key, *traits)
 
 
 def _attributes_of(

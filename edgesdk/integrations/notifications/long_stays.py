@@ -83,15 +83,17 @@ class LongStays:
         self._continue_stays(rules, app, inside)
         for event in inside:
             stay = self._stay_of(event, app, now_ns)
-            if stay.app != app:  # it shares the tracker and the zone's name
-                continue
-            stay.seconds = event.attributes["seconds"]
-            stay.seen_ns = now_ns
-            stay.incarnation = incarnation
-            if event.box and not _is_at(stay.centre, event.box, _MOVED):
-                stay.centre = _centre_of(event.box)
+            is_repeat = stay.app != app  # it shares the tracker and the zone's name
+            if not is_repeat:
+                stay.seconds = event.attributes["seconds"]
+                stay.seen_ns = now_ns
+                stay.incarnation = incarnation
+                if event.box and not _is_at(stay.centre, event.box, _MOVED):
+                    stay.centre = _centre_of(event.box)
             for name, rule in rules.items():
-                if name not in stay.done and selects(rule, event.attributes):
+                if name in stay.done or (is_repeat and not rule.app):
+                    continue
+                if selects(rule, event.attributes):
                     stay.done.add(name)
                     due.append((name, event))
 

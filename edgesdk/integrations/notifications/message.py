@@ -47,6 +47,7 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True):
     jpeg: bytes | None = None
     place: str | msgspec.UnsetType = msgspec.UNSET
     occupancy: int | msgspec.UnsetType = msgspec.UNSET
+    application: str | msgspec.UnsetType = msgspec.UNSET
     output: str | msgspec.UnsetType = msgspec.UNSET
     tracks: list[int] | msgspec.UnsetType = msgspec.UNSET
     fields: dict[str, FieldValue] | msgspec.UnsetType = msgspec.UNSET

@@ -280,6 +280,9 @@ class Notifier:
         attributes = event.attributes_in(self._node.config.node.speed_unit)
         if not is_stay:
             attributes["seconds"] = None
+        message = event_message(attributes, local_time(unix_s))
+        if sum(name == camera for _, name in self._node.spec.pairs) > 1:
+            message += f", reported by {attributes['application']}"
         return Notification(
             rule=rule,
             node=self._node.name,
@@ -287,7 +290,8 @@ class Notifier:
             event=attributes["event_type"],
             camera=camera,
             title=self._title(camera),
-            message=event_message(attributes, local_time(unix_s)),
+            message=message,
+            application=attributes["application"],
             label=attributes["class"],
             zone=attributes["zone"],
             line=attributes["line"],

@@ -60,8 +60,8 @@ def _has_attributes(rule: NotificationConfig, attributes: Mapping[str, str]) -> 
 
 
 def _has_place(rule: NotificationConfig, attributes: Mapping[str, Any]) -> bool:
-    """Returns whether *rule* is about events of this type, at this zone, line or output."""
-    if rule.problems:
+    """Returns whether *rule* is about events of this application, type and place."""
+    if rule.problems or (rule.app and rule.app != attributes["application"]):
         return False
     is_about_lines = bool(rule.lines or rule.directions or rule.faster_than)
     if attributes["event_type"] == "reported":
@@ -160,6 +160,8 @@ class EventDelay:
         for event in events:
             for name, rule in rules.items():
                 if rule.longer_than is not None or not _has_place(rule, event.attributes):
+                    continue
+                if event.is_repeat and not rule.app:
                     continue
                 if _is_own(event) and selects(rule, event.attributes):
                     due.append((name, event))

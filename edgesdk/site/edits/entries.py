@@ -33,7 +33,7 @@ _Zone = Annotated[str, Meta(max_length=100)]
 # Release 0.10 ignores unknown keys, so it would apply a rule about speeds or stays to all objects.
 # Such rules travel under a key that it ignores as a whole.
 _THRESHOLD_RULES = "threshold_notifications"
-_EVENT_RULES = "event_notifications"  # likewise for release 0.11, with events and attributes
+_EVENT_RULES = "event_notifications"  # likewise for 0.11, with events, attributes or app
 
 
 class CameraEntry(msgspec.Struct, frozen=True, kw_only=True):
@@ -190,7 +190,7 @@ def encode_entry(entry: CameraEntry) -> bytes:
     """Returns *entry* as MessagePack. Raises TypeError for parameters that are not plain data."""
     table = without_defaults(entry)
     for name, rule in entry.notifications.items():
-        if rule.events or rule.attributes:
+        if rule.events or rule.attributes or rule.app:
             table.setdefault(_EVENT_RULES, {})[name] = table["notifications"].pop(name)
         elif rule.has_threshold:
             table.setdefault(_THRESHOLD_RULES, {})[name] = table["notifications"].pop(name)

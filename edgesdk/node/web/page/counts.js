@@ -22,6 +22,8 @@ import { keepingPlace } from "/shared/user_work.js";
  * @property {string} camera
  * @property {string} title
  * @property {string} name
+ * @property {string} app
+ * @property {boolean} is_among_apps
  * @property {"line" | "zone" | "events"} kind
  * @property {Figures} today
  * @property {Figures} total
@@ -60,7 +62,7 @@ const WEEK_MS = 7 * DAY_MS;
 const MAX_DAYS = 1900;
 const MAX_MISSING_SHARE = 0.05; // of a period that is compared, so that a restart does not exclude a day
 const COUNTED = { line: "in", zone: "entered", events: "reported" };
-const FIELD_NAMES = ["from", "to", "step", "camera"];
+const FIELD_NAMES = ["from", "to", "step", "camera", "app"];
 
 const byId = (/** @type {string} */ id) => /** @type {HTMLElement} */ (document.getElementById(id));
 const form = /** @type {HTMLFormElement} */ (byId("range"));
@@ -102,6 +104,7 @@ function marksText(figures) {
   const texts = {
     "partly analysed": gap,
     unreliable: `unreliable for ${durationText(figures.unreliable_seconds)}`,
+    "condition unknown": `${figures.unknown_condition} not counted because the condition was unknown`,
     "node off": "counts are on a node that is off",
     pending: "still being read",
   };
@@ -198,7 +201,7 @@ function totalsOf(counter, shown) {
  */
 function cardOf(counter, shown, axis) {
   const heading = element("h2", "", `${counter.title}: ${counter.name} `);
-  heading.append(element("span", "", counter.kind));
+  heading.append(element("span", "", counter.is_among_apps ? `${counter.kind} of ${counter.app}` : counter.kind));
   const doubts = marksText(counter.total);
   const since = counter.since && Date.parse(counter.since) > Date.parse(shown.periods[0][0]) ? counter.since : "";
   const beginning = since && ` Counted since ${longDayFormat.format(dateOf(since))}, ${clockOf(since)}.`;
@@ -237,8 +240,8 @@ function showCounters() {
     byId("counters").replaceChildren(...cards.map(([card]) => card));
     for (const [, drawChart] of cards) drawChart();
   });
-  showTable(shown.counters.map(({ title, name, kind, node, total }, index) => ({
-    values: [`${title}: ${name}`, total.in, kind === "line" ? total.out : null, node || "shared", marksText(total) || null],
+  showTable(shown.counters.map(({ title, name, app, is_among_apps: isAmongApps, kind, node, total }, index) => ({
+    values: [`${title}: ${name}${isAmongApps ? ` (${app})` : ""}`, total.in, kind === "line" ? total.out : null, node || "shared", marksText(total) || null],
     card: cards[index][0],
   })));
 
@@ -259,18 +262,31 @@ function offerCameras(counters) {
   }
 }
 
-// A report of one camera does not name the others.
-async function offerAllCameras() {
-  offerCameras((await pollJson("/past/counts?step=day")).counters);
+/** @param {{app: string, is_among_apps: boolean}[]} counters */
+function offerApps(counters) {
+  const apps = field("app");
+  const names = counters.filter((one) => one.is_among_apps).map((one) => one.app);
+  for (const name of [...names, query.get("app") ?? ""]) {
+    if (![...apps.options].some(({ value }) => value === name)) apps.append(new Option(name, name));
+  }
+  /** @type {HTMLElement} */ (apps.parentElement).hidden = apps.options.length === 1;
+}
+
+// A report of one camera or application does not name the others.
+async function offerAllChoices() {
+  const { counters } = await pollJson("/past/counts?step=day");
+  offerCameras(counters);
+  offerApps(counters);
   return Infinity;
 }
 
 /** @param {Report} shown */
 function showFilters(shown) {
   offerCameras(shown.counters);
+  offerApps(shown.counters);
   const selectedCamera = query.get("camera") ?? "";
   /** @type {Record<string, string>} */
-  const values = { from: shown.from, to: shown.to, step: shown.step, camera: selectedCamera };
+  const values = { from: shown.from, to: shown.to, step: shown.step, camera: selectedCamera, app: query.get("app") ?? "" };
   for (const name of FIELD_NAMES) {
     if (field(name) !== document.activeElement) field(name).value = values[name];
   }
@@ -407,8 +423,6 @@ checkBeforeDownload(byId("csv"), (/** @type {string} */ message) => showNotes([m
 
 showNavigation();
 const linkedCamera = query.get("camera");
-if (linkedCamera) {
-  field("camera").add(new Option(linkedCamera, linkedCamera));
-  new Poller(offerAllCameras).refresh();
-}
+if (linkedCamera) field("camera").add(new Option(linkedCamera, linkedCamera));
+if (linkedCamera || query.get("app")) new Poller(offerAllChoices).refresh();
 change({});

@@ -11,6 +11,7 @@ import { svg } from "/chart.js";
  * @property {number} missing_seconds
  * @property {number} [missing_since_reset_seconds] Only a place has it.
  * @property {number} unreliable_seconds
+ * @property {number} [unknown_condition]
  */
 
 const MARGIN = { left: 38, top: 10, bottom: 20 };

@@ -33,7 +33,7 @@ const loader = new Poller(loadPage);
 let applied = {}; // the filters of the displayed list
 let next = null; // the position of the next page, or the limit of the next search by description
 let day = null; // { name, list } of the last event
-const suggestions = { label: new Set(), zone: new Set(), output: new Set(), attribute: new Set() };
+const suggestions = { label: new Set(), zone: new Set(), app: new Set(), output: new Set(), attribute: new Set() };
 const notes = new Set();
 
 function filters() {
@@ -42,7 +42,7 @@ function filters() {
   return {
     q, camera: fields.camera.value, label: fields.label.value.trim(), zone: fields.zone.value, kind: q ? "" : fields.kind.value,
     place: fields.place.value, identity: fields.identity.value,
-    output: q ? "" : fields.output.value.trim(), attribute: fields.attribute.value.trim(),
+    app: fields.app.value.trim(), output: q ? "" : fields.output.value.trim(), attribute: fields.attribute.value.trim(),
     faster_than: q ? "" : fields.faster_than.value.trim(), longer_than: q ? "" : fields.longer_than.value.trim(),
     from: timeOf(fields.from, 0), to: timeOf(fields.to, MINUTE), // the last minute is included
   };
@@ -52,7 +52,7 @@ function restoreFilters() {
   const given = new URLSearchParams(location.search);
   if (given.get("camera")) fields.camera.add(new Option(given.get("camera")));
   if (given.get("place")) fields.place.add(new Option(given.get("place"), given.get("place")));
-  for (const name of ["q", "camera", "place", "label", "zone", "identity", "kind", "output", "attribute", "faster_than", "longer_than"]) fields[name].value = given.get(name) ?? "";
+  for (const name of ["q", "camera", "place", "label", "zone", "identity", "kind", "app", "output", "attribute", "faster_than", "longer_than"]) fields[name].value = given.get(name) ?? "";
   for (const [name, extra] of [["from", 0], ["to", MINUTE]]) {
     const ms = Number(given.get(name));
     if (ms > 0 && ms < 2 ** 42) fields[name].value = inputTime(ms - extra).slice(0, 16);
@@ -76,11 +76,11 @@ function offerChoices(page) {
   const sorted = [...titles].sort(([, a], [, b]) => a.localeCompare(b, [], { numeric: true }));
   fields.camera.replaceChildren(fields.camera.options[0], ...sorted.map(([name, title]) => new Option(title, name)));
   fields.camera.value = chosen;
-  for (const [name, values] of [["label", page.labels], ["zone", page.zones], ["output", page.outputs ?? []], ["attribute", page.attributes ?? []]]) {
+  for (const [name, values] of [["label", page.labels], ["zone", page.zones], ["app", Object.values(page.apps ?? {}).flat()], ["output", page.outputs ?? []], ["attribute", page.attributes ?? []]]) {
     for (const value of values) suggestions[name].add(value);
     fields[name].list.replaceChildren(...[...suggestions[name]].sort().map((value) => new Option(value, value)));
   }
-  for (const name of ["output", "attribute"]) fields[name].parentElement.hidden = !suggestions[name].size && !fields[name].value;
+  for (const name of ["app", "output", "attribute"]) fields[name].parentElement.hidden = !suggestions[name].size && !fields[name].value;
 }
 
 const absentNotes = (page) => Object.entries(page.absent).map(([node, why]) => `Events of node ${node} are missing: ${why}.`);
@@ -148,6 +148,7 @@ function card(event, page) {
   second.append(element("span", "quiet", namesNode ? `${nameOf(source)} · ${event.node}` : nameOf(source)));
   const button = Object.assign(element("button", "event"), { type: "button", title: `${summaryOf(event, page)}; application ${event.app}` });
   button.append(thumbnail(event, source), first, second);
+  if (Object.hasOwn(page.apps ?? {}, event.camera)) second.append(element("span", "quiet", event.app));
   const details = [...detailsOf(event, page), ...valuesOf(event)];
   if (details.length) {
     const zones = element("span", "zones");

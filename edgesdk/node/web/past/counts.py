@@ -37,17 +37,17 @@ def count_routes(history: HistoryView) -> list[Route]:
         period, and for the same periods a week earlier. ``from=`` and ``to=`` are the first and
         last day in the node's time zone, such as ``2026-12-17``, and today by default. Either may
         be a time at a quarter of an hour, such as ``2026-12-17T11:45``; other times get status 400.
-        ``step=`` is ``quarter``, ``hour`` or ``day``. ``camera=`` and ``name=`` select counters.
-        Until ``complete`` is true, some periods are ``pending``: ask again. ``place=`` selects one
-        of the ``places``.
+        ``step=`` is ``quarter``, ``hour`` or ``day``. ``camera=``, ``app=`` and ``name=`` select
+        counters. Until ``complete`` is true, some periods are ``pending``: ask again. ``place=``
+        selects one of the ``places``.
         """
         return json_response(await run_in_threadpool(history.call, "counts", _query(request)))
 
     @reporting
     async def counts_csv(request: Request) -> Response:
         """Returns the same counts as CSV for spreadsheets, with the same parameters: ``from=``,
-        ``to=``, ``step=``, ``camera=`` and ``name=``. It waits up to a minute for pending periods.
-        With ``place=``, it has that place's visitors, peak and occupancy instead.
+        ``to=``, ``step=``, ``camera=``, ``app=`` and ``name=``. It waits up to a minute for pending
+        periods. With ``place=``, it has that place's visitors, peak and occupancy instead.
         """
         chunks = await run_in_threadpool(history.call, "counts_csv", _query(request))
         return csv_download("counts.csv", chunks)

@@ -29,6 +29,7 @@ _QUERY_KEYS = (
     "zone",
     "identity",
     "kind",
+    "app",
     "output",
     "attribute",
     "limit",
@@ -53,6 +54,7 @@ def event_routes(history: HistoryView) -> list[Route]:
         Unix epoch. ``limit=`` is the page size, 50 by default. Until ``next`` is null, pass it as
         ``before=`` for the following page; a slow search returns short pages. ``missing`` lists the
         periods in which an absent node ran a shared camera.
+        ``app=`` selects one application, and ``apps`` lists those of each camera that has several.
         ``place=`` selects the cameras with that place, and ``identity=`` the events with that
         identity. ``faster_than=`` takes a speed such as ``50km/h``, and ``longer_than=`` a stay
         such as ``2m``. An event's ``speed`` is in metres per second, and its ``stays`` in seconds.
@@ -74,9 +76,9 @@ def event_routes(history: HistoryView) -> list[Route]:
     async def events_csv(request: Request) -> Response:
         """Returns up to 100,000 events as CSV for spreadsheets, with the filters of
         ``/past/events``: ``camera=``, ``place=``, ``label=``, ``zone=``, ``identity=``, ``kind=``,
-        ``output=``, ``attribute=``, ``faster_than=``, ``longer_than=``, ``from=`` and ``to=``.
-        ``tz=`` is a time zone such as ``Europe/Berlin``; the default is UTC. If the list is
-        incomplete, its last rows say why.
+        ``app=``, ``output=``, ``attribute=``, ``faster_than=``, ``longer_than=``, ``from=`` and
+        ``to=``. ``tz=`` is a time zone such as ``Europe/Berlin``; the default is UTC. If the list
+        is incomplete, its last rows say why.
         """
         query = {**_query(request), "limit": _CSV_PAGE_ROWS}
         first_page = await run_in_threadpool(history.call, "events", query)
