@@ -6,7 +6,7 @@ The *ledger* counts how each frame ends, with one *channel* per application and 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from types import MappingProxyType
@@ -247,8 +247,7 @@ class ResultStream:
         self.model_use = ModelUseCounts()
         self.events = EventOutputs()
         self.last_outputs: dict[str, Any] = {}
-        """The latest value of each output. Behind a gate, a frame may have only some of them."""
-        self.output_names: Collection[str] = ()
+        """The latest value of each output."""
         self.last_rung = (0, 1.0)
         """The degradation level and accuracy of the last record."""
         self.last_failure = (0, "")
@@ -338,7 +337,7 @@ class ResultStream:
         self.last_rung = (result.record.rung, result.record.accuracy)
         if result.record.outputs is not None:
             latest = self.last_outputs | result.record.outputs
-            self.last_outputs = {name: latest[name] for name in self.output_names if name in latest}
+            self.last_outputs = {one: latest[one] for one in requested.all_names if one in latest}
             origin = ResultOrigin(
                 requested.outputs,
                 task.stages,

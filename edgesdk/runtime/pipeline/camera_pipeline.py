@@ -120,7 +120,6 @@ class CameraPipeline:
         self.tracking = self._counting.tracking
         for app, stream in result_streams.items():  # a dead camera has no first frame to show them
             stream.last_outputs = stream.last_outputs or self._counting.stored_outputs(app)
-            stream.output_names = graph.output_names(app)
         self._failures = StageFailures(services.name, graph.camera, clock)
         self._runner = InferenceRunner(self, self._tasks, services, clocks, self._latencies, clock)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
@@ -276,6 +276,7 @@ class RequestedOutputs:
         outputs: The index of the stage behind each output, by name.
         sinks: The sinks that its streams declare, each with an output name and a stage index.
         operators: All of these stage indices.
+        all_names: Those of all its outputs, of which a frame behind a gate may have only some.
     """
 
     app: str
@@ -283,6 +284,7 @@ class RequestedOutputs:
     outputs: Mapping[str, int]
     sinks: Sequence[tuple[Sink, str, int]]
     operators: tuple[int, ...]
+    all_names: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -586,9 +588,6 @@ class StageGraph:
             entries.append((planned.application, planned.output, planned.operator))
         return entries
 
-    def output_names(self, app: str) -> Collection[str]:
-        return self._plan.outputs[app, self.camera].keys()
-
     def sinks_of(self, app: str) -> list[tuple[Sink, str]]:
         """Returns the sinks that *app* declares on this camera, with their output names."""
         return [
@@ -654,7 +653,8 @@ class StageGraph:
         verdict = "passed" if sinks else self._plan.verdict(app, self.camera, passed)
         sink_indices = [index for _, _, index in sinks]
         operators = tuple(dict.fromkeys([*outputs.values(), *sink_indices]))
-        return RequestedOutputs(app, verdict, outputs, sinks, operators)
+        all_names = tuple(self._plan.outputs[app, self.camera])
+        return RequestedOutputs(app, verdict, outputs, sinks, operators, all_names)
 
     def _is_gated_out(self, planned: PlannedOperator, passed: frozenset[int]) -> bool:
         """Returns whether a selector of *planned*, other than a sampler, has rejected the frame."""
