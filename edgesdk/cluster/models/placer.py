@@ -25,6 +25,7 @@ _REFRESH_NS = 15_000_000_000
 # The assumed cost per item of a model that never ran here. If too high, it is never tried.
 _GUESS_NS = 50_000_000
 _LARGEST_BATCH = 8
+_RETRY_NS = 60_000_000_000  # after a failed load; the balancer would ask again within seconds
 
 log = logging.getLogger(__name__)
 
@@ -44,6 +45,7 @@ class ModelPlacer:
         self._cards: dict[int, ModelCard] = {}
         # Learnt at the first attempt to load, because checking every card would import runtimes.
         self._without_runtime: set[int] = set()
+        self._retry_at_ns: dict[int, int] = {}
         self._worker = PriorityWorker("model-loader")
         self._next_scan_ns = sys.maxsize  # not before :meth:`start`
 
@@ -119,6 +121,8 @@ class ModelPlacer:
             key for key in keys_to_recheck if not manager.has_runtime(cards[key])
         }
         excluded_keys = self._without_runtime | set(map(model_key, manager.remote))
+        now_ns = time.monotonic_ns()
+        excluded_keys |= {key for key, retry_ns in self._retry_at_ns.items() if now_ns < retry_ns}
         self._scheduler.catalogue = {key: costs[key] for key in costs.keys() - excluded_keys}
 
     def _local_cards(self) -> list[ModelCard]:
@@ -148,6 +152,10 @@ class ModelPlacer:
             log.info("%s could not be loaded: %s", card.name, error)
 
         self._changed()
+        if card.digest not in manager.models:
+            self._retry_at_ns[key] = time.monotonic_ns() + _RETRY_NS
+            self._refresh_catalogue()
+            return
         costs = manager.costs_ns(card) or self._scheduler.catalogue.get(key, ())
         self._scheduler.catalogue = {**self._scheduler.catalogue, key: costs}
 

@@ -507,6 +507,8 @@ class ModelManager:
         device has no times for the model.
         """
         with self._lock:
+            if card.digest in self.models:  # a standby has no pipeline that would have added it
+                self._executor_pool.add_model(self.models[card.digest])
             load = self._loads.start(card, self.models)
             self._requested.add(card.digest)
         load.outcome.add_done_callback(lambda outcome: done(outcome.result()))

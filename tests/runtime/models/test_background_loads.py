@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import queue
 import threading
+from contextlib import closing
 
 import pytest
 
@@ -77,3 +78,12 @@ def test_all_callers_get_the_error_and_can_try_again(error, manager, loader, car
     loader.error = None
     manager.load_soon(card, outcomes.put)
     assert outcomes.get(timeout=PATIENCE) is manager.models[card.digest]
+
+
+def test_a_standby_offers_a_model_that_it_has_only_loaded(loader, cards):
+    pool = ExecutorPool(lambda outcomes: None)
+    loader.proceed.set()
+    with closing(ModelManager(loader, pool)) as manager:
+        model = manager.own(load_card(cards.cells))
+        manager.load_soon(model.card)
+        assert pool.executor.models() == [model]
