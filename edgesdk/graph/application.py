@@ -221,10 +221,9 @@ class Application(Generic[Returned]):
         # Another detector may have replaced the camera's, as in a recount.
         has_detections = first_build.asks_for_camera_detections and not self._detector
         # A signal in every frame would have all of them decoded, and give each a result.
-        samples = first_build.samples if first_build.asks_for_signals else []
-        signal_sample = (
-            samples[0] if samples and all(one == samples[0] for one in samples) else None
-        )
+        samples = first_build.samples
+        has_one_rate = bool(samples) and all(one == samples[0] for one in samples)
+        signal_sample = samples[0] if first_build.asks_for_signals and has_one_rate else None
         if self.rate is None and not has_detections and signal_sample is None:
             return built
 

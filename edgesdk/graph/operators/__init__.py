@@ -101,7 +101,7 @@ OPERATORS: Mapping[str, OperatorSpec] = {
     "analysed_by_camera": OperatorSpec("sample:AnalysedByCamera"),
     "attach": OperatorSpec("detections:Attach"),
     "burst": OperatorSpec("sample:Burst"),
-    "changes": OperatorSpec("reporting.states:Changes"),
+    "changes": OperatorSpec("reporting.states:StateChanges"),
     "count": OperatorSpec(
         "count:TrackCount",
         version=2,

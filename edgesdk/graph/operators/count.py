@@ -29,7 +29,7 @@ from edgesdk.graph.operators.geometry import (
     displacement,
     within_frame,
 )
-from edgesdk.graph.operators.objects.conditions import Condition
+from edgesdk.graph.operators.objects.conditions import Condition, ZoneEntering
 from edgesdk.graph.operators.objects.crowd import Bystanders, Crowd, Glimpse
 from edgesdk.graph.operators.objects.passages import Passages, Waypoint, new_path
 from edgesdk.graph.operators.objects.stays import Stays, lost_stays
@@ -62,6 +62,7 @@ _LastSighting = tuple[TrackId, NonNegative, Nanoseconds]  # id, steps since it w
 _REAPPEARANCE_NS = 2 * SECOND
 _REAPPEARANCE_FRAMES = 4  # behind a gate, frames may be far apart
 _MIN_REAL_MOVE = 1.0  # in heights of a box; no jitter explains it
+_HIDDEN_NS = 60 * SECOND  # for this long, an object may stand hidden behind the waiting traffic
 _WHOLE_FRAME = (0, 0), (1, 1)
 
 
@@ -369,15 +370,12 @@ class _Visit(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
 class _Visitor:
     """Holds a track's *visit*, which is exported, and its latest *path*, which is not.
 
-    With a condition, *entry* has the times of the two frames between which it came inside, or of
-    its last step outside. *earlier_ns* begins the step before. It *is_ignored* if that entry has
-    not counted.
+    With a condition, it follows the track's *entering*, and *is_ignored* if that has not counted.
     """
 
     visit: _Visit = field(default_factory=_Visit)
     path: deque[Waypoint] = field(default_factory=new_path)
-    entry: tuple[int, int] = (0, 0)
-    earlier_ns: int = 0
+    entering: ZoneEntering = field(default_factory=ZoneEntering)
     is_ignored: bool = False
 
 
@@ -403,6 +401,7 @@ class ZoneCount:
         self._confirm = confirm
         self._passages = Passages(polygon, anchor)
         self.stays = Stays()
+        self._ignored: dict[int, tuple[Box, int]] = {}  # where and when each was last seen
         self._memory: TrackMemory[_Visitor] = TrackMemory(_Visitor)
         self._bystanders = Bystanders(self._memory, self._catch_up)
 
@@ -436,13 +435,14 @@ class ZoneCount:
         inside_ids = []
         passed_ids = []
         entered_labels = {}
-        for sighting, estimate, inside_flags in zip(sightings, objects, observations, strict=True):
+        for sighting, estimate, seen_inside in zip(sightings, objects, observations, strict=True):
             visit = sighting.entry.visit
             self._passages.follow(sighting.entry.path, estimate, sighting.missed, info, context)
             if sighting.missed > self._confirm:
                 visit.against = 0
+            inside_flags = seen_inside
             if self.condition is not None and not visit.inside and not visit.against:
-                _note_step(sighting, estimate, inside_flags, info, context)
+                inside_flags = _follow_entering(sighting, estimate, seen_inside, info, context)
             for is_inside in inside_flags:
                 visit.observe(is_inside, self._confirm)
             if not visit.inside and not visit.against:
@@ -480,7 +480,7 @@ class ZoneCount:
         entries = [{"track_id": track, "label": entered_labels[track]} for track in entered_ids]
         unknown = {}
         if self.condition is not None:
-            entries = [entry for entry in entries if self._admits(self.condition, entry)]
+            entries = self._admitted(self.condition, entries, objects, info)
             inside_ids = [track for track in inside_ids if not self._memory[track].is_ignored]
             passed_ids = [track for track in passed_ids if not self._memory[track].is_ignored]
             unknown = self.condition.take_fields()
@@ -496,16 +496,41 @@ class ZoneCount:
         fields["stays"] = [self.stays.seconds_of(track) for track in inside_ids]
         return Measurement("zone_count", fields | ended | unknown)
 
-    def _admits(self, condition: Condition, entry: dict[str, Any]) -> bool:
-        """Returns whether *entry* counts. If not, the zone ignores its track from now on."""
-        visitor = self._memory[entry["track_id"]]
-        first_ns, last_ns = visitor.entry
-        if not visitor.visit.inside:  # it has passed through within its last two steps
-            first_ns = visitor.earlier_ns
-        visitor.is_ignored = not condition.admits(entry, first_ns, last_ns)
-        if visitor.is_ignored:
-            self.stays.discard(entry["track_id"])
-        return not visitor.is_ignored
+    def _admitted(
+        self,
+        condition: Condition,
+        entries: list[dict[str, Any]],
+        objects: list[ObjectEstimate],
+        info: FrameInfo,
+    ) -> list[dict[str, Any]]:
+        """Returns the *entries* that count. The zone ignores the others' tracks from now on."""
+        now_ns = info.capture_mono_ns
+        boxes = {estimate.track: estimate.box for estimate in objects}
+        lost_boxes = [box for track, (box, _) in self._ignored.items() if track not in boxes]
+        for entry in entries:
+            track = entry["track_id"]
+            visitor = self._memory[track]
+            first_ns, last_ns = visitor.entering.moment
+            is_on_lost_spot = any(
+                displacement(box, boxes[track]) <= MAX_JITTER for box in lost_boxes
+            )
+            if first_ns == last_ns and is_on_lost_spot:  # it was only hidden, and has a new track
+                condition.note_unknown(entry)
+                visitor.is_ignored = True
+            else:
+                if not visitor.visit.inside:  # it has passed through within its last two steps
+                    first_ns = visitor.entering.earlier_ns
+                visitor.is_ignored = not condition.admits(entry, first_ns, last_ns)
+            if visitor.is_ignored:
+                self.stays.discard(track)
+
+        for track, box in boxes.items():
+            if self._memory[track].is_ignored:
+                self._ignored[track] = box, now_ns
+        self._ignored = {
+            track: last for track, last in self._ignored.items() if now_ns - last[1] < _HIDDEN_NS
+        }
+        return [entry for entry in entries if not self._memory[entry["track_id"]].is_ignored]
 
     def last_measurement(self) -> Measurement:
         """Returns the value for the end of a video, at which the open stays have no length."""
@@ -534,22 +559,23 @@ class ZoneCount:
             visitor.path.append(self._passages.waypoint(*glimpse, crowd.info))
 
 
-def _note_step(
+def _follow_entering(
     sighting: Sighting[_Visitor],
     estimate: ObjectEstimate,
     inside_flags: list[bool],
     info: FrameInfo,
     context: TrackContext,
-) -> None:
-    """Notes the times of a step that began outside, since it may turn out to be an entry."""
-    visitor = sighting.entry
-    now_ns = info.capture_mono_ns
-    if sighting.is_new:
-        visitor.earlier_ns = first_ns = _first_seen_ns(estimate, info, context)
-        visitor.entry = first_ns, first_ns if inside_flags[0] else now_ns
-    else:
-        visitor.earlier_ns = visitor.entry[0]
-        visitor.entry = now_ns - sighting.elapsed_ns, now_ns
+) -> list[bool]:
+    """Returns the observations of a track that has not entered, as a condition takes them."""
+    entering = sighting.entry.entering
+    first_box = context.earlier_box(estimate) if sighting.is_new else None
+    if first_box is not None:
+        first_ns = _first_seen_ns(estimate, info, context)
+        entering.follow(first_box, first_ns, is_inside=inside_flags[0])
+        if inside_flags[0]:
+            return inside_flags
+    is_inside = entering.follow(estimate.box, info.capture_mono_ns, is_inside=inside_flags[-1])
+    return [*inside_flags[:-1], is_inside]
 
 
 class _Stay(msgspec.Struct, array_like=True, forbid_unknown_fields=True):

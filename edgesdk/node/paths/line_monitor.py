@@ -78,7 +78,8 @@ class LineMonitor(NodeService):
     def _on_result(self, result: FrameResult) -> None:
         by_input: dict[tuple[int, ...], dict[str, Stage]] = {}
         for name, counter in counters_of(result).items():
-            if counter.planned.counts == "line":
+            # What a condition leaves out would pass for misses.
+            if counter.planned.counts == "line" and not counter.has_condition:
                 by_input.setdefault(counter.inputs, {})[name] = counter
 
         for counters in by_input.values():

@@ -13,7 +13,9 @@ from typing import Any
 import numpy as np
 
 from edgesdk.graph.frames import FrameInfo
+from edgesdk.graph.operators.geometry import MAX_JITTER, displacement
 from edgesdk.graph.operators.objects.stays import GRACE_NS
+from edgesdk.graph.operators.track_context import Box
 from edgesdk.support.time_units import SECOND
 
 UNKNOWN = "unknown"
@@ -58,8 +60,11 @@ class Condition:
         was_there = first_ns == last_ns <= self._settled_ns
         value = None if was_there else self._value_during(first_ns, last_ns)
         if value is None:
-            self._unknown.append(item)
+            self.note_unknown(item)
         return bool(value)
+
+    def note_unknown(self, item: dict[str, Any]) -> None:
+        self._unknown.append(item)
 
     def take_fields(self) -> dict[str, Any]:
         """Returns the further fields of the counter's next measurement."""
@@ -78,18 +83,21 @@ class Condition:
 
 @dataclass(slots=True)
 class LinePassing:
-    """Holds the times of the two frames between which a track has last passed a line."""
+    """Holds the times of the two frames between which a track has last passed a line. If its box
+    has jittered across the line, they include all of that."""
 
     moment: tuple[int, int] = (0, 0)
     _seen_ns: int | None = None
     _is_right: bool = False
+    _is_passing: bool = False
     _side: int = 0
     _clear_ns: int = 0
 
     def follow(self, distance: float, side: int, now_ns: int) -> None:
         """Takes the track's signed *distance*, and its *side*, which is 0 within the margin."""
         if self._seen_ns is not None and self._is_right != (distance > 0):
-            self.moment = self._seen_ns, now_ns
+            self.moment = self.moment[0] if self._is_passing else self._seen_ns, now_ns
+            self._is_passing = True
         self._seen_ns = now_ns
         self._is_right = distance > 0
         if not side:
@@ -98,5 +106,37 @@ class LinePassing:
         # The box of a car that waits on the line jitters across it long before the car drives on.
         if side != self._side and now_ns - self._clear_ns > _WAITING_NS:
             self.moment = self.moment[0], now_ns
+        self._is_passing = False
         self._side = side
         self._clear_ns = now_ns
+
+
+@dataclass(slots=True)
+class ZoneEntering:
+    """Holds the times of the two frames between which a track has come into a zone, or of its last
+    step outside. *earlier_ns* begins the step before."""
+
+    moment: tuple[int, int] = (0, 0)
+    earlier_ns: int = 0
+    _seen_ns: int | None = None
+    _outside_box: Box | None = None
+    _is_on_edge: bool = False
+
+    def follow(self, box: Box, now_ns: int, *, is_inside: bool) -> bool:
+        """Takes the *box* of a track that has not entered. Returns whether it is inside by more
+        than the jitter of a car that waits at the edge."""
+        if is_inside and self._is_on_edge:
+            self.moment = self.moment[0], now_ns
+        elif self._seen_ns is None:
+            self.earlier_ns, self.moment = now_ns, (now_ns, now_ns)
+        else:
+            self.earlier_ns, self.moment = self.moment[0], (self._seen_ns, now_ns)
+        self._seen_ns = now_ns
+
+        if not is_inside:
+            self._outside_box = box
+        outside = self._outside_box
+        self._is_on_edge = (
+            is_inside and outside is not None and displacement(outside, box) <= MAX_JITTER
+        )
+        return is_inside and not self._is_on_edge

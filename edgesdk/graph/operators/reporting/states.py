@@ -29,7 +29,7 @@ class _ChangesState(StateV1, frozen=True):
     reported: State
 
 
-class Changes:
+class StateChanges:
     """Reports a state once it has lasted for *after_ns*, if it differs from the last one."""
 
     def __init__(self, *, after_ns: int, initial: State, label: str | None) -> None:
@@ -49,6 +49,11 @@ class Changes:
         state = plain(value)
         if state is not None and not isinstance(state, bool | str):
             raise ValueError(f"got {value!r:.60}; expected a boolean, a text, or None for unknown")
+        if None not in (state, self._reported) and type(state) is not type(self._reported):
+            raise ValueError(
+                f"got {state!r:.60} after {self._reported!r:.60}; the states and initial must be "
+                "all booleans or all texts"
+            )
         if (state, info.incarnation) != self._current:
             self._current = state, info.incarnation
             self._since_ns = info.capture_mono_ns
