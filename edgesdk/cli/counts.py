@@ -190,7 +190,7 @@ def counts(
         sys.stdout.buffer.writelines(report_csv(report, of_places=bool(place)))
         if report.places and not place:
             print("For the figures of a place, add --place NAME.", file=sys.stderr)
-    else:
+    elif report.counters or not app:  # or a warning has said that it has none
         is_timed = any("T" in (query[key] or "") for key in ("from", "to"))
         print_report(report, with_periods=bool(step or camera or name), is_timed=is_timed)
 

@@ -86,8 +86,7 @@ def _apps_by_camera(pages: Mapping[str, NodeEvents]) -> dict[str, list[str]]:
     apps: dict[str, set[str]] = {}
     for page in pages.values():
         for camera, names in page.apps.items():
-            if len(names) > 1:
-                apps.setdefault(camera, set()).update(names)
+            apps.setdefault(camera, set()).update(names)
     return {camera: sorted(names) for camera, names in apps.items()}
 
 

@@ -173,7 +173,7 @@ class HistoryOperations:
             zones=bounded_names(page.choices.zones),
             outputs=bounded_names(page.choices.outputs),
             attributes=bounded_names(page.choices.attributes),
-            apps={camera: bounded_names(apps) for camera, apps in page.choices.apps.items()},
+            apps=page.choices.apps(),
             shared=self._access.shared_cameras(),
             source=self._access.owner,
             repeated=repeated,

@@ -6,6 +6,7 @@ Times are UTC microseconds, as in packed results.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import pairwise
 from typing import Literal, NamedTuple, TypeVar
 
 import msgspec
@@ -299,6 +300,12 @@ def united_spans(spans: Iterable[TimeSpan]) -> list[TimeSpan]:
         else:
             united.append((start_us, end_us))
     return united
+
+
+def any_overlap(groups: Iterable[Iterable[TimeSpan]]) -> bool:
+    """Returns whether spans of two different *groups* overlap."""
+    spans = sorted(span for group in groups for span in united_spans(group))
+    return any(later[0] < earlier[1] for earlier, later in pairwise(spans))
 
 
 def in_slots(log: CounterLog) -> SlotCounts:

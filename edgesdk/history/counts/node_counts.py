@@ -26,6 +26,7 @@ from edgesdk.history.counts.logs import (
     SLOTS_PER_DAY,
     SlotCounts,
     TimeSpan,
+    any_overlap,
     joined_spans,
     output_of,
 )
@@ -109,6 +110,7 @@ class NodeCounter(PeriodFigures, frozen=True, kw_only=True):
         former_names: The camera's names before its folder was renamed.
         set_up_us: When it began to count, if that was on the camera's first day and the periods
             include that day. Otherwise 0.
+        is_among_apps: Another application has counted on the camera at the same time.
     """
 
     camera: _Text
@@ -123,6 +125,7 @@ class NodeCounter(PeriodFigures, frozen=True, kw_only=True):
     is_active: bool = False
     source: _Text = ""
     origins: dict[_Text, PeriodFigures | None] = {}
+    is_among_apps: bool = False
     former_names: tuple[_Text, ...] = ()
     set_up_us: _Number = 0
 
@@ -220,6 +223,7 @@ class CountReader:
                 is_active=shared.is_active,
                 source=source,
                 former_names=shared.former_names,
+                is_among_apps=any(map(_has_simultaneous_apps, filter(None, days.values()))),
             )
             outputs = planned.get(shared.camera, {})
             set_up_us = self._set_up_times(camera, days)
@@ -307,6 +311,17 @@ class CountReader:
         is_saved = may_save and save_day(folder, day)
         self._unsaved.put(folder, day if not is_saved and day.is_current(folder) else None)
         return day
+
+
+def _has_simultaneous_apps(day: DayCounts) -> bool:
+    """A renamed application has only followed its former self."""
+    if len(day.counters) < 2:
+        return False
+    by_app = [
+        [span for one in counters.values() for span in one.analysed]
+        for counters in day.counters.values()
+    ]
+    return any_overlap(by_app)
 
 
 def _for_earlier_release(counter: NodeCounter) -> NodeCounter:

@@ -69,7 +69,7 @@ class CounterReport(msgspec.Struct, kw_only=True):
     *periods* has one item per period of the report, and *total* their sum. *previous* and
     *previous_total* are of the same times a week earlier. *since* is when the camera was set up,
     and is there only if some of those times are before it. They do not count as missing.
-    It *is_among_apps* if another application has counted on its camera too.
+    It *is_among_apps* if another application has counted on its camera at the same time.
     """
 
     node: str
@@ -89,7 +89,8 @@ class CounterReport(msgspec.Struct, kw_only=True):
     @property
     def heading(self) -> str:
         """Returns its camera and name, and its application unless that is the only one."""
-        return f"{self.title}: {self.name}" + (f" ({self.app})" if self.is_among_apps else "")
+        needs_app = self.is_among_apps and not self.name.startswith(f"{self.app}.")
+        return f"{self.title}: {self.name}" + (f" ({self.app})" if needs_app else "")
 
     @property
     def all_figures(self) -> list[CountFigures]:
@@ -173,6 +174,7 @@ def merge_counts(
                 periods=steps[: len(periods.steps)],
                 previous=steps[len(periods.steps) :],
                 since=with_offset(set_up_us // SECOND_US) if is_new else msgspec.UNSET,
+                is_among_apps=any(part.is_among_apps for part in merged.parts),
             )
         )
     counters.sort(key=lambda one: (one.camera, one.node, one.app, one.name, one.kind))
@@ -347,10 +349,7 @@ def _distinguish(counters: Sequence[CounterReport]) -> None:
     title_uses = Counter(title for title, _, _ in cameras)
     kind_counts = Counter((one.camera, one.node, one.app, one.name) for one in counters)
     app_counts = Counter((camera, node, name) for camera, node, _, name in kind_counts)
-    apps = {(one.camera, one.node, one.app) for one in counters}
-    apps_per_camera = Counter((camera, node) for camera, node, _ in apps)
     for counter in counters:
-        counter.is_among_apps = apps_per_camera[counter.camera, counter.node] > 1
         has_other_kind = kind_counts[counter.camera, counter.node, counter.app, counter.name] > 1
         if title_uses[counter.title] > 1:
             counter.title += f" ({'@'.join(filter(None, (counter.camera, counter.node)))})"

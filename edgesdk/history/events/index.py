@@ -328,11 +328,13 @@ class EventIndex:
         return header
 
     def _overview(self, files: ResultFiles, upcoming: Iterable[list[str]] = ()) -> CacheHeader:
-        """Returns the :meth:`header` without counts, and with only the peaks of its outline."""
+        """Returns the :meth:`header` without counts. Its outline has only the ends and peaks."""
         overview = self._overviews.get(files)
         if overview is None:
             header = self.header(files, upcoming)
-            overview = replace(header, counts={}, outline=EventSummary(peaks=header.outline.peaks))
+            whole = header.outline
+            outline = EventSummary(first=whole.first, last=whole.last, peaks=whole.peaks)
+            overview = replace(header, counts={}, outline=outline)
             if not files.lines and applies_to(header, files):
                 self._overviews.put(files, overview)
         return overview

@@ -9,6 +9,7 @@ from typing import Annotated, Literal, NamedTuple
 import msgspec
 
 from edgesdk.graph.events import FieldValue
+from edgesdk.history.counts.logs import TimeSpan, any_overlap
 from edgesdk.history.events.cache import (
     CacheHeader,
     ResultFiles,
@@ -157,22 +158,31 @@ class FilterChoices:
     zones: set[str] = field(default_factory=set)
     outputs: set[str] = field(default_factory=set)
     attributes: set[str] = field(default_factory=set)
-    apps: dict[str, set[str]] = field(default_factory=dict)  # by camera
+    _spans: dict[str, dict[str, list[TimeSpan]]] = field(default_factory=dict)  # by camera and app
 
     def add_header(self, files: ResultFiles, header: CacheHeader) -> None:
-        if header.tracks or header.crossings or header.own_events:
-            self.apps.setdefault(files.camera, set()).add(files.app)
+        first, last = header.outline.first, header.outline.last
+        if first and last and (header.tracks or header.crossings or header.own_events):
+            self._add_span(files, (first.utc_us, last.utc_us))
         self.labels |= header.labels
         self.zones |= header.zones
         self.outputs |= header.outputs
         self.attributes |= header.attributes
 
     def add_event(self, files: ResultFiles, event: StoredEvent) -> None:
-        self.apps.setdefault(files.camera, set()).add(files.app)
+        self._add_span(files, (event.start_us, event.end_us))
         self.labels.add(event.label)
         self.zones.update(event.zones)
         self.outputs.update(event.outputs if event.crossing else ())
         self.attributes.update(attribute_texts(event))
+
+    def _add_span(self, files: ResultFiles, span: TimeSpan) -> None:
+        self._spans.setdefault(files.camera, {}).setdefault(files.app, []).append(span)
+
+    def apps(self) -> dict[str, list[str]]:
+        """Returns the applications of each camera that has had several at the same time."""
+        by_camera = self._spans.items()
+        return {name: bounded_names(apps) for name, apps in by_camera if any_overlap(apps.values())}
 
 
 class FoundEvents(NamedTuple):

@@ -15,9 +15,9 @@ from edgesdk.graph.frames import FrameInfo
 from edgesdk.history.replay.rotations import Rotations
 from edgesdk.history.replay.updates import UpdatedValues
 from edgesdk.history.store.blank_history import BlankHistory
+from edgesdk.runtime.pipeline.feed.signals import SIGNALS_KEY, SignalValues
 from edgesdk.runtime.pipeline.score_heads import ScoreHeads
 from edgesdk.runtime.pipeline.services import Replay, Start
-from edgesdk.runtime.pipeline.signals import SIGNALS_KEY, SignalValues
 from edgesdk.runtime.pipeline.stages import Stage, StageGraph
 from edgesdk.runtime.pipeline.tracking import NO_TOTALS_KEY, RESTART_KEY
 from edgesdk.support.durations import format_time

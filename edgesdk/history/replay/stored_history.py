@@ -16,8 +16,8 @@ from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.history.replay.stored_camera import StoredCamera
 from edgesdk.history.store.blank_history import BlankHistory
 from edgesdk.history.store.values import StoredValue, ValueWriter
+from edgesdk.runtime.pipeline.feed.signals import SignalValues
 from edgesdk.runtime.pipeline.services import Replay, Start
-from edgesdk.runtime.pipeline.signals import SignalValues
 from edgesdk.runtime.pipeline.stages import Stage
 from edgesdk.runtime.pipeline.stored_values import BY_BOX
 from edgesdk.runtime.pipeline.tracking import KEYS_BEYOND_PIXELS
