@@ -95,6 +95,7 @@ _Names = Annotated[
     tuple[Annotated[str, _text("a name", 200)], ...],
     Meta(description='a list of names, such as ["porch"]'),
 ]
+_ApplicationName = Annotated[str, _text("an application's name", 200)]
 _AttributeText = Annotated[str, _text("a text in quotation marks", 200)]
 _Attributes = Annotated[
     dict[
@@ -565,9 +566,7 @@ class NotificationConfig(msgspec.Struct, frozen=True, kw_only=True):
     longer_than: Annotated[Duration | None, OnReload.AT_ONCE] = None
     events: Annotated[_Names, OnReload.AT_ONCE] = ()
     attributes: Annotated[_Attributes, OnReload.AT_ONCE] = {}
-    app: Annotated[Annotated[str, _text("an application's name", 200)] | None, OnReload.AT_ONCE] = (
-        None
-    )
+    app: Annotated[_ApplicationName | None, OnReload.AT_ONCE] = None
 
     @property
     def has_threshold(self) -> bool:

@@ -354,7 +354,7 @@ def _check_broker(
     except ValueError as error:
         message = (
             f"{dotted(path)}.mqtt is {redact_url(table.mqtt)!r}: {error}; expected "
-            "mqtt://[USER:PASSWORD@]HOST[:PORT] or mqtts://"
+            "mqtt://HOST:PORT or mqtts://HOST:PORT"
         )
         errors.add((*path, "mqtt"), message)
         return

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import secrets
 import sys
 import time
@@ -10,10 +11,11 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from edgesdk.errors import UsageError
-from edgesdk.runtime.pipeline.signals import SignalTimeline
+from edgesdk.runtime.pipeline.feed.signals import SignalTimeline
 from edgesdk.runtime.service import NodeService
 from edgesdk.sinks.mqtt_broker import MqttBroker
-from edgesdk.support.problems import NodeProblem
+from edgesdk.support.background import BackgroundLoop
+from edgesdk.support.problems import NodeProblem, OpenProblems
 from edgesdk.support.redaction import redact_url
 
 if TYPE_CHECKING:
@@ -22,7 +24,10 @@ if TYPE_CHECKING:
     from edgesdk.config import Config, SignalConfig
     from edgesdk.runtime import Node
 
+log = logging.getLogger(__name__)
+
 MAX_PAYLOAD_BYTES = 1000
+_CHECK_S = 1.0
 _KEEPALIVE_S = 4  # a silent broker is noticed within 10 s; with less, a slow ping is disconnected
 _CONNECT_S = 3.0
 _MAX_RETRY_S = 4
@@ -52,6 +57,10 @@ class SignalService(NodeService):
     def __init__(self, node: Node) -> None:
         self._node = node
         self._subscriptions: dict[SignalConfig, _Subscription] = {}
+        self._problems = OpenProblems(log)
+        self._loop = BackgroundLoop(
+            "signals", lambda: self._problems.update(self._find_problems()), _CHECK_S
+        )
 
     def start(self) -> None:
         self.reload()
@@ -69,16 +78,26 @@ class SignalService(NodeService):
         self._node.pipeline_manager.signals.timelines = timelines
         for signal in previous.keys() - subscriptions.keys():
             previous[signal].close()
+        if subscriptions:
+            self._loop.start()
 
     def close(self) -> None:
+        self._loop.stop(_CHECK_S)
+        if not self._problems.current:  # a short run ends before its signals become problems
+            self._problems.update(self._find_problems(is_final=True))
         subscriptions, self._subscriptions = self._subscriptions, {}
         for subscription in subscriptions.values():
             subscription.close()
 
-    def problems(self) -> Iterator[NodeProblem]:
+    def problems(self) -> tuple[NodeProblem, ...]:
+        return self._problems.current
+
+    def _find_problems(self, *, is_final: bool = False) -> Iterator[NodeProblem]:
         subscriptions = self._subscriptions
-        for camera, name, signal in self._signals() if subscriptions else ():
-            if signal in subscriptions and (reason := subscriptions[signal].problem()):
+        for camera, name, signal in self._signals():
+            if signal in subscriptions and (
+                reason := subscriptions[signal].problem(is_final=is_final)
+            ):
                 text = f"camera {camera}: the signal {name} is unknown: {reason}"
                 yield NodeProblem("signal", camera, text)
 
@@ -107,10 +126,12 @@ class _Subscription:
         else:
             self._client = self._connect()
 
-    def problem(self) -> str:
-        """Returns why the value has been unknown for too long; empty if it has not."""
+    def problem(self, *, is_final: bool) -> str:
+        """Returns why the value has been unknown for too long, or is at the end; else nothing."""
         since_s, (reason, patience_s) = self._unknown_since_s, self._cause
-        return "" if since_s is None or time.monotonic() - since_s < patience_s else reason
+        if since_s is None:
+            return ""
+        return reason if is_final or time.monotonic() - since_s >= patience_s else ""
 
     def close(self) -> None:
         if self._client is not None:

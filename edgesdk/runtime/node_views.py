@@ -319,6 +319,7 @@ def _frames(
         accuracy=accuracy,
         counts_unreliable=stream.count_rates.problem,
         counts_unreliable_seconds=round(stream.count_rates.unreliable_ns / 1e9, 1),
+        unknown_conditions=stream.unknown_conditions,
         event_flood=stream.events.problem(time.monotonic_ns()),
         slow=slow,
         models=models,

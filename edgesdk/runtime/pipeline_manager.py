@@ -27,10 +27,10 @@ from edgesdk.runtime.models.loaded_model import KnownModel
 from edgesdk.runtime.node_spec import NodeSpec, state_directory, terms_on
 from edgesdk.runtime.pipeline.camera import CameraFeed, CameraLease, demand_of, slots_needed
 from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline, FrameHistory
+from edgesdk.runtime.pipeline.feed.signals import NodeSignals
 from edgesdk.runtime.pipeline.identities import NodeIdentities
 from edgesdk.runtime.pipeline.operator_lifetimes import OperatorLifetimes
 from edgesdk.runtime.pipeline.operator_state import States, restore
-from edgesdk.runtime.pipeline.signals import NodeSignals
 from edgesdk.runtime.pipeline.stages import StageClock, StageGraph
 from edgesdk.runtime.shm_cleanup import shm_name
 from edgesdk.sinks import Sink

@@ -246,6 +246,8 @@ class CameraFrames(msgspec.Struct, frozen=True, kw_only=True):
     models: list[ModelShare] = []
     event_flood: str = ""
     """Why an output discards events at present."""
+    unknown_conditions: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """The crossings and entries that were not counted, because their condition was unknown."""
 
     @property
     def count_warning(self) -> str:
@@ -254,6 +256,8 @@ class CameraFrames(msgspec.Struct, frozen=True, kw_only=True):
             return self.event_flood
         if self.counts_unreliable:
             return f"counts are unreliable: {self.counts_unreliable}"
+        if self.unknown_conditions:
+            return f"{self.unknown_conditions} not counted, because the condition was unknown"
         seconds = self.counts_unreliable_seconds
         return f"totals include {seconds:.0f} s of unreliable counts" if seconds else ""
 

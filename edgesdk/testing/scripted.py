@@ -161,7 +161,8 @@ class ScriptedSignal:
 
         @functools.wraps(app.function)  # keeps its parameters
         def build_graph(camera: Camera, **params: Any) -> Returned:
-            mock = camera.apply(scripted_signal, values=self._values)
+            frames: Stream[Any] = camera
+            mock = frames.apply(scripted_signal, values=self._values)
             camera._node.build.mock_signals[self._name] = mock._node
             return app.function(camera, **params)
 

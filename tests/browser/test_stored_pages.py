@@ -12,6 +12,7 @@ from edgesdk import start_node
 from edgesdk.history.store.frame_annotations import read_verdicts
 from edgesdk.support.listen import free_port
 from tests.browser.conftest import assert_fits
+from tests.history.counts.test_applications import store_line
 from tests.history.counts.test_values import store_road
 from tests.history.reporting import NOTE, results_of_road, store_results
 from tests.history.scenes import record, seen, store_tracks
@@ -193,6 +194,24 @@ def test_counts_and_events_show_own_events_and_attributes_as_text(tabs, shop, tm
         page.get_by_role("link", name="Download CSV").click()
     (row,) = csv.DictReader(download.value.path().read_text().splitlines())
     assert (row["fields.note"], row["attributes.colour"]) == (f"'{NOTE}", "red")
+
+
+def test_counts_and_events_select_one_of_several_applications(tabs, shop):
+    store_line(shop.history / "junction", "road", "stop", START)
+    store_line(shop.history / "junction", "police", "at_red", START, is_unknown=True)
+    page = tabs.open("phone")
+    page.goto(f"{shop.url}/counts?camera=junction&days=3")
+    page.get_by_label("Application").select_option("police")
+    expect(page.locator(".counter h2")).to_have_text(["junction: at_red line of police"])
+    expect(page.locator(".counter")).to_contain_text("1 not counted because the condition was")
+    assert_fits(page)
+
+    page.goto(f"{shop.url}/events?camera=junction")
+    page.get_by_role("combobox", name="Application", exact=True).fill("police")
+    press(page, "Refresh")
+    expect(page.locator(".event")).to_have_count(1)
+    expect(page.locator(".event")).to_contain_text("police")
+    assert_fits(page)
 
 
 def test_steps_cross_a_gap_and_a_reload_keeps_the_position(tabs, shop):

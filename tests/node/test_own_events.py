@@ -72,7 +72,7 @@ def test_the_total_continues_after_a_restart(tmp_path, camera, setting):
     assert firmware[b"visits.events.0.fields.door"]["text"] == b"main"
 
 
-def test_a_flood_is_a_problem_and_harms_no_other_application(tmp_path, camera):
+def test_a_flood_is_a_problem_and_harms_no_other_application(tmp_path, camera, caplog):
     file = write_node(tmp_path, camera, '[apps.loud]\napp = "apps.py:flood"')
     with start_node(file) as node:
         assert first_event(node)["visits"]["total"] == 1
@@ -82,6 +82,7 @@ def test_a_flood_is_a_problem_and_harms_no_other_application(tmp_path, camera):
 
         (problem,) = wait_for(floods, "the problem")
     assert "application loud" in problem.text
+    assert caplog.text.count(problem.text) == 1
     assert f"'noise' has over {MAX_PER_MINUTE} events per minute" in problem.text
 
 

@@ -41,6 +41,8 @@ FIRST = {
     "history": {"path": "a"},
     "emulated": {"name": "a", "models": {"detector": {"base": "1ms"}}},
 }
+PHASE = {"phase": {"mqtt": "mqtts://127.0.0.1:1", "topic": "a"}}
+SIGNAL = {"cameras": {"door": {"uri": URI, "signals": PHASE}, "yard": {"uri": URI}}}
 ISOLATED = {"apps": {"site": {"app": "app.py:first", "fps": 2}}}
 BROKER = {"home_assistant": {"mqtt": "mqtts://a"}}
 RULE = {"notifications": {"phone": {"url": "http://a"}}}
@@ -83,6 +85,9 @@ OTHER = {
     "cameras.door.substream": "rtsp://127.0.0.1:9/sub",
     "cameras.door.onvif_id": "urn:uuid:1",
     "cameras.door.search": True,
+    "cameras.door.signals.phase.mqtt": ("mqtts://127.0.0.1:2", SIGNAL),
+    "cameras.door.signals.phase.topic": ("b", SIGNAL),
+    "cameras.door.signals.phase.mqtt_ca": ("a.pem", SIGNAL),
     "cameras.door.idle": "keyframes",
     "cameras.door.frames": "node",
     "cameras.door.keep": "2d",
@@ -152,6 +157,7 @@ OTHER = {
     "notifications.phone.place": ("hall", LIMIT),
     "notifications.phone.above": (2, LIMIT),
     "notifications.phone.faster_than": ("50 km/h", RULE),
+    "notifications.phone.app": ("site", RULE),
     "notifications.phone.events": (["near_miss"], RULE),
     "notifications.phone.attributes": ({"colour": "red"}, RULE),
     "notifications.phone.longer_than": ("2m", ZONE_RULE),
@@ -166,6 +172,7 @@ ENTRY_NAMES = {
     "models": "detector",
     "notifications": "phone",
     "places": "shop",
+    "signals": "phase",
 }
 
 
@@ -227,7 +234,7 @@ def test_a_reload_reports_the_declared_effect(key, folder):
         return
     assert not changes.restart_needed
     applied = {*changes.settings_changed, *changes.cameras_changed, *changes.apps_changed}
-    assert applied in ({key}, {tables[-1]}, {"home_assistant"})
+    assert applied in ({key}, set(tables[:2][-1:]), {"home_assistant"})
     if key not in ("cameras.door.keep", "node.decode"):  # these depend on the other keys
         assert bool(changes.cameras_moved) == (effect is OnReload.REOPENS)
 

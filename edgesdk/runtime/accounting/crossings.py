@@ -9,6 +9,7 @@ from edgesdk.graph.operators import OPERATORS
 from edgesdk.graph.operators.objects.conditions import UNKNOWN
 from edgesdk.values import Measurement
 
+_CONDITIONAL_KINDS = {kind for kind, spec in OPERATORS.items() if spec.counts}
 _LIST_TYPES = "crossings", "entries", "exits", "events"
 _LIST_FIELDS = {
     kind: [field for field, field_type in spec.fields.items() if field_type in _LIST_TYPES]
@@ -60,3 +61,9 @@ def _list_fields(value: Any) -> list[str]:
     fields = _LIST_FIELDS.get(value.kind, []) if isinstance(value, Measurement) else []
     present = [field for field in fields if field in value.fields]
     return [*present, SETTLED, UNKNOWN] if present else []
+
+
+def unknown_count(value: Any) -> int:
+    """Returns how many objects a counter's *value* lists as having an unknown condition."""
+    is_counter = isinstance(value, Measurement) and value.kind in _CONDITIONAL_KINDS
+    return len(value.fields.get(UNKNOWN, ())) if is_counter else 0

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from typing import Any
 
 from edgesdk.graph.operators.reporting.event_count import MAX_PER_MINUTE, is_event_count
 from edgesdk.support.time_units import MILLISECOND, MINUTE
+
+log = logging.getLogger(__name__)
 
 
 class EventOutputs:
@@ -16,7 +19,8 @@ class EventOutputs:
         last: The ``label``, ``fields`` and ``utc_ms`` of the last event, by output.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, app: str, camera: str) -> None:
+        self._subject = f"application {app} on camera {camera}"
         self.last: Mapping[str, dict[str, Any]] = {}
         self._flooding = "", 0  # an output, and when it last discarded an event
 
@@ -25,7 +29,10 @@ class EventOutputs:
         if not is_event_count(value):
             return
         if "discarded" in value.fields:
+            is_new = not self.problem(now_ns)
             self._flooding = name, now_ns
+            if is_new:
+                log.warning("%s: %s", self._subject, self.problem(now_ns))
         for event in value.fields["events"][-1:]:
             last = {"label": event["label"], "fields": event["fields"]}
             self.last = {**self.last, name: {**last, "utc_ms": utc_ns // MILLISECOND}}

@@ -13,6 +13,7 @@ from types import MappingProxyType
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
+import numpy as np
 
 from edgesdk.capture import Kind, Source
 from edgesdk.graph import execution_id
@@ -20,7 +21,7 @@ from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.track_context import TrackContext
 from edgesdk.graph.plan import PlannedOperator, PlannedRung
 from edgesdk.runtime.accounting.count_rates import CountRates
-from edgesdk.runtime.accounting.crossings import UnreportedCrossings
+from edgesdk.runtime.accounting.crossings import UnreportedCrossings, unknown_count
 from edgesdk.runtime.accounting.event_outputs import EventOutputs
 from edgesdk.runtime.accounting.latency import LatencyHistogram
 from edgesdk.runtime.accounting.ledger import Channel, End
@@ -139,6 +140,8 @@ def record(
 
 
 def json_value(value: Any) -> Any:
+    if isinstance(value, np.generic):  # such as the result of a comparison
+        return plain(value)
     to_json = getattr(value, "to_json", None)
     return value if to_json is None else to_json()
 
@@ -245,9 +248,11 @@ class ResultStream:
         self.latency = LatencyHistogram()
         self.count_rates = CountRates()
         self.model_use = ModelUseCounts()
-        self.events = EventOutputs()
+        self.events = EventOutputs(channel.app, channel.camera)
         self.last_outputs: dict[str, Any] = {}
         """The latest value of each output."""
+        self.unknown_conditions = 0
+        """The crossings and entries that were not counted, because their condition was unknown."""
         self.last_rung = (0, 1.0)
         """The degradation level and accuracy of the last record."""
         self.last_failure = (0, "")
@@ -285,6 +290,7 @@ class ResultStream:
             self.events.note(name, value, task.info.capture_utc_ns, now_ns)
 
         end, outputs = _end_and_outputs(values, requested, is_late=now_ns > pending.deadline_ns)
+        self.unknown_conditions += sum(map(unknown_count, (outputs or {}).values()))
         elapsed_ns = now_ns - task.started_ns
         if outputs is not None:
             self.latency.add(elapsed_ns)
@@ -452,4 +458,4 @@ def _custom_part(value: Any) -> Any:
         return plain(value.fields)
     if isinstance(value, Detections):
         return plain(value.attributes)
-    return None if hasattr(value, "to_json") else value
+    return None if hasattr(value, "to_json") else json_value(value)

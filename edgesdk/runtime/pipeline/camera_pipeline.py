@@ -31,6 +31,7 @@ from edgesdk.runtime.execution.request import Outcome
 from edgesdk.runtime.isolation.proxies import continued
 from edgesdk.runtime.pipeline.backlog import OperatorBacklog, WaitingCall
 from edgesdk.runtime.pipeline.counting import Counting
+from edgesdk.runtime.pipeline.feed.signals import SIGNALS_KEY, NodeSignals, SignalValues
 from edgesdk.runtime.pipeline.frame_task import FrameTask, Mark, Missing, PendingResult
 from edgesdk.runtime.pipeline.frame_views import FrameLease
 from edgesdk.runtime.pipeline.inference.failures import MAX_REASON_LENGTH, StageFailures
@@ -43,7 +44,6 @@ from edgesdk.runtime.pipeline.services import NO_DEADLINE_NS as NO_DEADLINE_NS
 from edgesdk.runtime.pipeline.services import FrameHistory as FrameHistory
 from edgesdk.runtime.pipeline.services import PipelineServices, replay_of
 from edgesdk.runtime.pipeline.services import Port as Port
-from edgesdk.runtime.pipeline.signals import SIGNALS_KEY, NodeSignals, SignalValues
 from edgesdk.runtime.pipeline.stages import RequestedOutputs, Stage, StageClock, StageGraph
 from edgesdk.support.records import Provenance
 from edgesdk.values import Detections

@@ -17,9 +17,9 @@ from edgesdk.values import Detections
 if TYPE_CHECKING:
     from edgesdk.runtime.delivery.results import FrameResult
     from edgesdk.runtime.execution.request import LocalQueue, Outcome, Terms
+    from edgesdk.runtime.pipeline.feed.signals import SignalValues
     from edgesdk.runtime.pipeline.regions import SweepBudget
     from edgesdk.runtime.pipeline.score_heads import ScoreHeads
-    from edgesdk.runtime.pipeline.signals import SignalValues
     from edgesdk.runtime.pipeline.stages import Stage
 
 # A *lossless* source, such as a file at pace=fast, waits for the pipeline instead of losing frames.

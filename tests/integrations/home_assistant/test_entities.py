@@ -1,6 +1,7 @@
 """The alarms, names, state classes and units of a node's entities."""
 
 from datetime import datetime, timezone
+from types import SimpleNamespace
 
 import pytest
 
@@ -10,6 +11,7 @@ from edgesdk.integrations.home_assistant.entities import (
     NodeDetails,
     components,
     home_assistant_state,
+    stream_outputs,
 )
 from edgesdk.integrations.home_assistant.outputs import planned_numbers, planned_zones
 from edgesdk.integrations.home_assistant.totals import TotalResets
@@ -91,6 +93,21 @@ def test_state_classes_and_units():
         *("longest seconds", "summed seconds", "crowd seconds", "fastest seconds"),
     }
     assert names_with("dev_cla", "occupancy") == {"porch occupancy", "queue occupancy"}
+
+
+def test_a_boolean_and_a_short_text_are_entities():
+    outputs = {"jammed": True, "phase": "{{ red }}", "essay": "x" * 201, "unknown": None}
+    frames = SimpleNamespace(outputs=outputs)
+    now = SimpleNamespace(applications={"door": SimpleNamespace(cameras={"door": frames})})
+    values = stream_outputs(now)["door", "door"]
+    assert list(values.values()) == [True, "{{ red }}"]
+
+    streams = dict.fromkeys(values, ("door", "door"))
+    announced = components("pi", snapshot(), NodeDetails(), {}, streams, []).values()
+    assert [(entity["name"], entity["p"], "stat_cla" in entity) for entity in announced] == [
+        ("Front door jammed", "binary_sensor", False),
+        ("Front door phase", "sensor", False),
+    ]
 
 
 def test_a_title_changes_names_but_no_id():

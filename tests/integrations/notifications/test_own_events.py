@@ -135,6 +135,26 @@ def test_a_widened_rule_does_not_report_earlier_entries():
         assert delay.update(rules, events, {entry.track: [0, 0, 1, 1]}, second * 10**9) == []
 
 
+def test_a_rule_selects_one_of_the_applications_that_share_a_tracker(notified):
+    def named(name):
+        @edge.app(deadline="60s", name=name)
+        def app(camera):
+            return {"bay": camera.detect("any").track().zone_count(polygon=RIGHT)}
+
+        return DETECTOR.replace_in(app)
+
+    rules = {"any": 'zones = ["bay"]'}
+    for name in "first", "second":
+        rules[name] = f'zones = ["bay"]\napp = "{name}"'
+        rules[f"{name}_stay"] = f'{rules[name]}\nlonger_than = "1s"'
+    sent = notified(rules, named("first"), named("second"))
+    assert len(sent["any"]) == 2
+    for name in "first", "second":
+        for rule, count in ((name, 2), (f"{name}_stay", 1)):
+            assert [message.application for message, _ in sent[rule]] == [name] * count
+        assert sent[name][0][0].message.endswith(f", reported by {name}")
+
+
 def test_a_rule_about_events_has_no_threshold():
     with pytest.raises(ConfigError, match="events excludes faster_than"):
         rule_with('events = ["a"]\nfaster_than = "50 km/h"')
@@ -146,6 +166,7 @@ def test_a_rule_about_events_has_no_threshold():
         ('attributes.colour = "red"', ""),
         ('attributes.color = "red"', "no classifier settles it; did you mean 'colour'"),
         ('attributes.colour = "pink"', "the model lacks it; it has 'blue', 'green', 'red'"),
+        ('app = "wach"', "has that application; did you mean 'watch'"),
         ('events = ["near_miss"]', r"annotated -> list\[edge.Event\]"),
     ],
 )

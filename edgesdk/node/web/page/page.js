@@ -81,6 +81,7 @@ function showApplication(name, counted) {
   } else if (counted.counts_unreliable_seconds) {
     outputs.after(element("p", "unreliable", `Totals include ${number.format(Math.round(counted.counts_unreliable_seconds))} s in which too few frames were analysed, or the view moved or froze.`));
   }
+  if (counted.unknown_conditions) outputs.after(element("p", "unreliable", `${number.format(counted.unknown_conditions)} not counted since the start, because the condition was unknown.`));
   outputs.after(...modelLines("Models", counted.models ?? []));
   if (counted.slow) {
     const { fps, configured_fps: configuredFps, explanation, remedy } = counted.slow;
