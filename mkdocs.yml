@@ -59,6 +59,7 @@ nav:
       - applications/operators.md
       - applications/own-events.md
       - applications/attributes.md
+      - applications/signals.md
       - applications/small-objects.md
       - applications/sinks.md
       - applications/models.md

@@ -19,7 +19,7 @@ import pytest
 import edgesdk as edge
 from edgesdk.errors import NetworkUnavailable
 from edgesdk.models import ModelRegistry, default_cache
-from edgesdk.testing import ScriptedClassifier, ScriptedDetector
+from edgesdk.testing import ScriptedClassifier, ScriptedDetector, ScriptedSignal
 from tests.firmware.test_camera_app import build, need
 from tests.samples import FIRST_CROSSING_FRAMES, share_compiled_models, shorten
 from tests.waiting import PATIENCE
@@ -202,12 +202,14 @@ with Node([people], cameras, on_result=lambda record: begun.set()) as running:
     assert done.returncode == 0, done.stderr
 
 
-def scripted_results(example, name, script, answers=(), **params):
+def scripted_results(example, name, script, answers=(), phases=(), **params):
     detector = ScriptedDetector(script)
     app = runpy.run_path(str(EXAMPLES / example))[name].with_params(**params)
     app = detector.replace_in(app)
     if answers:
         app = ScriptedClassifier(answers).replace_in(app)
+    if phases:
+        app = ScriptedSignal("phase", phases).replace_in(app)
     return list(edge.run(app, detector.frames(640, 480), fps=5))
 
 
@@ -230,6 +232,36 @@ def test_the_cascade_counts_a_crossing_with_its_colour():
     assert (crossing["label"], crossing["attributes"]) == ("person", {"colour": "red"})
 
 
-@pytest.mark.parametrize("example", ["close_calls.py", "cascade.py"])
-def test_an_application_needs_no_detour(example):
-    assert len((EXAMPLES / example).read_text().splitlines()) < 45
+def car(x, y=225):
+    return "car", (x - 60, y - 60, x + 60, y)
+
+
+@pytest.mark.parametrize(
+    ("phases", "count"), [(["red"] * 30, 1), (["red"] * 10 + ["green"] * 20, 0)]
+)
+def test_the_junction_counts_a_crossing_at_red(phases, count):
+    script = [[car(x, 180)] for x in [230] * 10 + list(range(230, 430, 10))]
+    results = scripted_results("junction/red_light.py", "red_light", script, phases=phases)
+    assert (results[-1]["stop"].fields["out"], results[-1]["at_red"].fields["out"]) == (1, count)
+
+
+def test_the_junction_reports_a_jam():
+    script = [[car(x + 3 * n, 200) for x in (120, 260, 400)] for n in range(20)]
+    results = scripted_results("junction/congestion.py", "congestion", script, after="1s")
+    assert results[-1]["traffic"] == "jammed"
+    assert [event.label for result in results for event in result["jams"]] == ["jammed"]
+
+
+def test_the_junction_reports_a_wanted_vehicle_once():
+    script = [[car(100 + 10 * n), car(100 + 10 * n, 400)] for n in range(25)]
+    answers = [[("white", (0, 0, 640, 240)), ("red", (0, 300, 640, 480))]] * 25
+    results = scripted_results("junction/find_vehicle.py", "find_vehicle", script, answers)
+    (event,) = [event for result in results for event in result["wanted"]]
+    assert event.attributes == {"colour": "white"}
+
+
+@pytest.mark.parametrize(
+    ("files", "limit"), [("close_calls.py", 45), ("cascade.py", 45), ("junction/*.py", 25)]
+)
+def test_an_application_needs_no_detour(files, limit):
+    assert max(len(file.read_text().splitlines()) for file in EXAMPLES.glob(files)) < limit

@@ -83,7 +83,7 @@ MissingPeriod = TypedDict("MissingPeriod", {"camera": str, "node": str, "from": 
 
 class EventPage(Struct):
     """`labels`, `zones`, `outputs`, `attributes` and `cameras` are filter choices. `nodes` are
-    those with a history."""
+    those with a history. `apps` has the applications of each camera that has several."""
 
     node: str
     events: list[EventRow]
@@ -92,6 +92,7 @@ class EventPage(Struct):
     zones: list[str]
     outputs: list[str]
     attributes: list[str]
+    apps: dict[str, list[str]]
     cameras: list[RecordedCamera]
     nodes: list[str]
     absent: dict[str, str]
