@@ -254,12 +254,14 @@ class CameraFrames(msgspec.Struct, frozen=True, kw_only=True):
         """Returns a warning to show beside the counts, or an empty text."""
         if self.event_flood:
             return self.event_flood
+        warnings = []
         if self.counts_unreliable:
-            return f"counts are unreliable: {self.counts_unreliable}"
-        if self.unknown_conditions:
-            return f"{self.unknown_conditions} not counted, because the condition was unknown"
-        seconds = self.counts_unreliable_seconds
-        return f"totals include {seconds:.0f} s of unreliable counts" if seconds else ""
+            warnings.append(f"counts are unreliable: {self.counts_unreliable}")
+        elif seconds := self.counts_unreliable_seconds:
+            warnings.append(f"totals include {seconds:.0f} s of unreliable counts")
+        if unknown := self.unknown_conditions:
+            warnings.append(f"{unknown} not counted, because the condition was unknown")
+        return "; ".join(warnings)
 
 
 class ApplicationSummary(msgspec.Struct, frozen=True, kw_only=True):
