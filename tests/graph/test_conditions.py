@@ -5,6 +5,8 @@ import pytest
 
 import edgesdk as edge
 from edgesdk.errors import EdgeError, GraphError
+from edgesdk.graph.frames import FrameInfo
+from edgesdk.graph.operators.count import TrackCount, ZoneCount
 from edgesdk.testing import ScriptedDetector, ScriptedSignal
 
 MIDDLE = [(0.5, 1), (0.5, 0)]  # at x = 320
@@ -204,3 +206,54 @@ def test_an_initial_state_of_another_type_is_refused():
     )
     with pytest.raises(EdgeError, match="all booleans or all texts"):
         result["output"]
+
+
+@pytest.mark.parametrize("later", [[362] * 10, range(350, 500, 10)])
+def test_a_hidden_car_that_has_crept_on_or_drives_off_is_not_accused(later):
+    xs = [*range(250, 351, 10), *[350] * 5, *[None] * 20, *later]
+    assert outcome(run(xs, "g" * 20 + "r"), "zone") == (0, 1)
+
+
+@pytest.mark.parametrize(("phase", "expected"), [("r", (0, 1)), ("g", (0, 0))])
+@pytest.mark.parametrize("later", [[None] * 20, range(310, 200, -10)])
+def test_a_car_that_was_only_just_inside_is_unknown(later, phase, expected):
+    xs = [*range(259, 320, 10), *[324] * 10, *later]
+    assert outcome(run(xs, phase), "zone") == expected
+
+
+def conditional_counter(kind):
+    if kind == "count":
+        return TrackCount(when=True)
+    return ZoneCount(polygon=RIGHT, anchor="bottom", confirm=1, when=True)
+
+
+def present_after(counter, steps, first_number=0):
+    """Each step has the tracks inside and the condition. Returns the last ``now``."""
+    for number, (ids, value) in enumerate(steps, first_number):
+        time_ns = (number + 50) * 200_000_000
+        info = FrameInfo(number + 1, 1, time_ns, time_ns, 640, 480)
+        boxes = np.array([(250 + 100 * one, 200, 300 + 100 * one, 280) for one in ids], np.float32)
+        cars = edge.Detections(
+            boxes.reshape(-1, 4),
+            np.ones(len(ids), np.float32),
+            np.zeros(len(ids), np.int32),
+            ("car",) * len(ids),
+        )
+        counter.condition.add(value, info)
+        measurement = counter.step(cars.with_track_ids(np.array(ids, np.int64)), info)
+    return measurement.fields["now"]
+
+
+@pytest.mark.parametrize("kind", ["count", "zone"])
+def test_a_car_that_came_at_green_stays_left_out_after_a_handover_and_a_restart(kind):
+    first = conditional_counter(kind)
+    steps = [*[([], False)] * 10, *[([1], False)] * 5, *[([1], True)] * 5, *[([1, 2], True)] * 5]
+    assert present_after(first, steps) == 1
+
+    successor = conditional_counter(kind)
+    successor.import_state(first.export_state())
+    assert present_after(successor, [([1, 2], True)] * 5, len(steps)) == 1
+
+    restarted = conditional_counter(kind)
+    restarted.counted_before.expect(1)
+    assert present_after(restarted, [([1, 2], True)] * 5) == 0

@@ -11,6 +11,7 @@ No total grows while a camera pans, because objects then enter the view or a zon
 from __future__ import annotations
 
 from collections import Counter, deque
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Annotated, Any
 
@@ -29,7 +30,7 @@ from edgesdk.graph.operators.geometry import (
     displacement,
     within_frame,
 )
-from edgesdk.graph.operators.objects.conditions import Condition, ZoneEntering
+from edgesdk.graph.operators.objects.conditions import Condition, Grazes, ZoneEntering
 from edgesdk.graph.operators.objects.crowd import Bystanders, Crowd, Glimpse
 from edgesdk.graph.operators.objects.passages import Passages, Waypoint, new_path
 from edgesdk.graph.operators.objects.stays import Stays, lost_stays
@@ -63,6 +64,7 @@ _REAPPEARANCE_NS = 2 * SECOND
 _REAPPEARANCE_FRAMES = 4  # behind a gate, frames may be far apart
 _MIN_REAL_MOVE = 1.0  # in heights of a box; no jitter explains it
 _HIDDEN_NS = 60 * SECOND  # for this long, an object may stand hidden behind the waiting traffic
+_MAX_HIDDEN_MOVE = 0.25  # in heights of its box; it may have crept on meanwhile
 _WHOLE_FRAME = (0, 0), (1, 1)
 
 
@@ -123,12 +125,13 @@ class CountedBefore:
 class _CountState(StateV1, frozen=True):
     total: NonNegative
     tracks: Annotated[list[_LastSighting], _TrackListLimit]
+    ignored: Annotated[tuple[TrackId, ...], _TrackListLimit] = ()
 
 
 @dataclass(slots=True)
 class _Counted:
     """Holds the *vehicle* that was counted in place of a track, or 0, and whether a condition has
-    left the track out. It is not exported."""
+    left the track out."""
 
     vehicle: int = 0
     is_ignored: bool = False
@@ -154,11 +157,12 @@ class TrackCount:
 
     def export_state(self) -> dict[str, Any]:
         tracks = [sighting for *sighting, _entry in self._memory.export()]
-        return {"v": 1, **self.totals, "tracks": tracks}
+        return {"v": 1, **self.totals, "tracks": tracks, **_ignored_tracks(self._memory)}
 
     def import_state(self, state: Any, ahead_ns: int = 0) -> None:
         imported = read_state(state, _CountState)
         self._memory.restore([(*track, _Counted()) for track in imported.tracks], ahead_ns)
+        _ignore(self._memory, imported.ignored)
         self.totals = {"total": imported.total}
         self.counted_before.expect_none()
 
@@ -171,8 +175,10 @@ class TrackCount:
     ) -> Measurement:
         objects = context.estimates_of(tracks) if crowd is None else crowd.objects
         objects = context.decided_objects(objects, self._memory)
-        new_ids = self._new_objects(objects, info.capture_mono_ns)
-        new_ids = self.counted_before.remove_from(new_ids, info, context)
+        appeared_ids = self._new_objects(objects, info.capture_mono_ns)
+        new_ids = self.counted_before.remove_from(appeared_ids, info, context)
+        if self.condition is not None:  # nothing tells which of them it had counted before
+            _ignore(self._memory, set(appeared_ids).difference(new_ids))
         if context.is_pan or self._deferred:
             new_ids = self._defer(new_ids, objects, is_panning=context.is_pan)
         unknown = {}
@@ -239,6 +245,19 @@ class TrackCount:
             track: box for track, box in self._deferred.items() if track in self._memory
         }
         return ids_to_count
+
+
+def _ignored_tracks(memory: TrackMemory[Any]) -> dict[str, list[int]]:
+    """Returns a state's field for the tracks that a condition has left out. It is absent if there
+    are none, because release 0.11 refuses it."""
+    ignored = [track for track, *_, entry in memory.latest() if entry.is_ignored]
+    return {"ignored": ignored} if ignored else {}
+
+
+def _ignore(memory: TrackMemory[Any], tracks: Iterable[int]) -> None:
+    for track in tracks:
+        if track in memory:
+            memory[track].is_ignored = True
 
 
 def _first_seen_ns(estimate: ObjectEstimate, info: FrameInfo, context: TrackContext) -> int:
@@ -382,6 +401,7 @@ class _Visitor:
 class _ZoneState(StateV2, frozen=True):
     total: NonNegative
     tracks: Annotated[list[tuple[TrackId, NonNegative, Nanoseconds, _Visit]], _TrackListLimit]
+    ignored: Annotated[tuple[TrackId, ...], _TrackListLimit] = ()
 
 
 class ZoneCount:
@@ -402,18 +422,21 @@ class ZoneCount:
         self._passages = Passages(polygon, anchor)
         self.stays = Stays()
         self._ignored: dict[int, tuple[Box, int]] = {}  # where and when each was last seen
+        self._grazes = Grazes()
         self._memory: TrackMemory[_Visitor] = TrackMemory(_Visitor)
         self._bystanders = Bystanders(self._memory, self._catch_up)
 
     def export_state(self) -> dict[str, Any]:
         self._bystanders.release()
         tracks = [[*sighting, visitor.visit] for *sighting, visitor in self._memory.latest()]
-        return {"v": 2, **self.totals, "tracks": msgspec.to_builtins(tracks)}
+        state = {"v": 2, **self.totals, "tracks": msgspec.to_builtins(tracks)}
+        return state | _ignored_tracks(self._memory)
 
     def import_state(self, state: Any, ahead_ns: int = 0) -> None:
         imported = read_state(state, _ZoneState)
         self._bystanders.release()
         self._memory.restore([(*row[:3], _Visitor(row[3])) for row in imported.tracks], ahead_ns)
+        _ignore(self._memory, imported.ignored)
         self.totals = {"total": imported.total}
         self.counted_before.expect_none()
 
@@ -480,6 +503,10 @@ class ZoneCount:
         entries = [{"track_id": track, "label": entered_labels[track]} for track in entered_ids]
         unknown = {}
         if self.condition is not None:
+            for track in entered_labels.keys() - entered_ids:  # it came at an unknown time
+                self._memory[track].is_ignored = True
+                self.stays.discard(track)
+            self._follow_grazes(self.condition, objects, info)
             entries = self._admitted(self.condition, entries, objects, info)
             inside_ids = [track for track in inside_ids if not self._memory[track].is_ignored]
             passed_ids = [track for track in passed_ids if not self._memory[track].is_ignored]
@@ -496,6 +523,18 @@ class ZoneCount:
         fields["stays"] = [self.stays.seconds_of(track) for track in inside_ids]
         return Measurement("zone_count", fields | ended | unknown)
 
+    def _follow_grazes(
+        self, condition: Condition, objects: list[ObjectEstimate], info: FrameInfo
+    ) -> None:
+        for estimate in objects:
+            visitor = self._memory[estimate.track]
+            if visitor.visit.counted or estimate.rides:
+                self._grazes.discard(estimate.track)
+            elif visitor.entering.edge_frames >= self._confirm:
+                self._grazes.note(estimate, visitor.entering.moment)
+        boxes = {estimate.track: estimate.box for estimate in objects}
+        self._grazes.judge(condition, boxes, info.capture_mono_ns)
+
     def _admitted(
         self,
         condition: Condition,
@@ -511,8 +550,9 @@ class ZoneCount:
             track = entry["track_id"]
             visitor = self._memory[track]
             first_ns, last_ns = visitor.entering.moment
+            first_box = visitor.entering.first_box or boxes[track]
             is_on_lost_spot = any(
-                displacement(box, boxes[track]) <= MAX_JITTER for box in lost_boxes
+                displacement(box, first_box) <= _MAX_HIDDEN_MOVE for box in lost_boxes
             )
             if first_ns == last_ns and is_on_lost_spot:  # it was only hidden, and has a new track
                 condition.note_unknown(entry)

@@ -7,6 +7,7 @@ only if it was true in both frames, and in all between them.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,7 +16,7 @@ import numpy as np
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.operators.geometry import MAX_JITTER, displacement
 from edgesdk.graph.operators.objects.stays import GRACE_NS
-from edgesdk.graph.operators.track_context import Box
+from edgesdk.graph.operators.track_context import Box, ObjectEstimate
 from edgesdk.support.time_units import SECOND
 
 UNKNOWN = "unknown"
@@ -24,6 +25,7 @@ UNKNOWN = "unknown"
 _MAX_CHANGES = 1000
 _REAPPEARANCE_NS = SECOND  # after a start, the objects that were there all along appear within this
 _WAITING_NS = SECOND  # an object that is on a line for longer has stopped there
+_MIN_DEPARTURE = 1.0  # in heights of a box; a track that goes further in has entered by then
 
 
 class Condition:
@@ -58,7 +60,7 @@ class Condition:
         """Returns whether *item*, which happened between two frames, counts. Equal times are those
         of the frame in which its object appeared."""
         was_there = first_ns == last_ns <= self._settled_ns
-        value = None if was_there else self._value_during(first_ns, last_ns)
+        value = None if was_there else self.value_during(first_ns, last_ns)
         if value is None:
             self.note_unknown(item)
         return bool(value)
@@ -71,7 +73,8 @@ class Condition:
         unknown, self._unknown = self._unknown, []
         return {UNKNOWN: unknown}
 
-    def _value_during(self, first_ns: int, last_ns: int) -> bool | None:
+    def value_during(self, first_ns: int, last_ns: int) -> bool | None:
+        """Returns the one value that it had between two times; None if it had several."""
         values = set()
         for time_ns, value in reversed(self._changes):
             if time_ns <= last_ns:
@@ -114,29 +117,59 @@ class LinePassing:
 @dataclass(slots=True)
 class ZoneEntering:
     """Holds the times of the two frames between which a track has come into a zone, or of its last
-    step outside. *earlier_ns* begins the step before."""
+    step outside. *earlier_ns* begins the step before. It has been inside by no more than jitter
+    for the last *edge_frames*."""
 
     moment: tuple[int, int] = (0, 0)
     earlier_ns: int = 0
+    first_box: Box | None = None
+    edge_frames: int = 0
     _seen_ns: int | None = None
     _outside_box: Box | None = None
-    _is_on_edge: bool = False
 
     def follow(self, box: Box, now_ns: int, *, is_inside: bool) -> bool:
         """Takes the *box* of a track that has not entered. Returns whether it is inside by more
         than the jitter of a car that waits at the edge."""
-        if is_inside and self._is_on_edge:
+        if is_inside and self.edge_frames:
             self.moment = self.moment[0], now_ns
         elif self._seen_ns is None:
             self.earlier_ns, self.moment = now_ns, (now_ns, now_ns)
         else:
             self.earlier_ns, self.moment = self.moment[0], (self._seen_ns, now_ns)
         self._seen_ns = now_ns
+        self.first_box = self.first_box or box
 
         if not is_inside:
             self._outside_box = box
         outside = self._outside_box
-        self._is_on_edge = (
-            is_inside and outside is not None and displacement(outside, box) <= MAX_JITTER
-        )
-        return is_inside and not self._is_on_edge
+        is_on_edge = is_inside and outside is not None and displacement(outside, box) <= MAX_JITTER
+        self.edge_frames = self.edge_frames + 1 if is_on_edge else 0
+        return is_inside and not is_on_edge
+
+
+class Grazes:
+    """Holds the tracks that a zone without a condition would have counted, but that have not been
+    inside by more than jitter. Unless they go further in, they may or may not have entered."""
+
+    def __init__(self) -> None:
+        self._tracks: dict[int, tuple[ObjectEstimate, tuple[int, int]]] = {}
+
+    def note(self, estimate: ObjectEstimate, moment: tuple[int, int]) -> None:
+        """Takes a track that has been on the edge between the times of *moment*."""
+        self._tracks[estimate.track] = estimate, moment
+
+    def discard(self, track: int) -> None:
+        """Forgets a track that has entered."""
+        self._tracks.pop(track, None)
+
+    def judge(self, condition: Condition, boxes: Mapping[int, Box], now_ns: int) -> None:
+        """Reports those as unknown that have left. *boxes* has the tracks of this frame."""
+        for track, (estimate, moment) in list(self._tracks.items()):
+            if track in boxes:
+                has_left = displacement(estimate.box, boxes[track]) > _MIN_DEPARTURE
+            else:
+                has_left = now_ns - moment[1] > GRACE_NS
+            if has_left:
+                del self._tracks[track]
+                if condition.value_during(*moment) is not False:
+                    condition.note_unknown({"track_id": track, "label": estimate.label})
