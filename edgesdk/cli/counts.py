@@ -225,7 +225,7 @@ def _from_cluster(settings: Config, query: dict[str, Any]) -> CountReport | None
         return converted(reply, CountReport)
 
     try:
-        return _when_complete(ask)
+        return when_complete(ask)
     except EdgeError as error:
         print(f"warning: these are only this machine's counts: {error}", file=sys.stderr)
         return None
@@ -238,7 +238,7 @@ def _from_folder(settings: Config, folder: Path | None, query: dict[str, Any]) -
 
     root = history_root(settings, folder)
     page = HistoryPage(root, lambda: None, config=settings)
-    report = _when_complete(lambda: page.counts(query))
+    report = when_complete(lambda: page.counts(query))
     if not query["camera"] and not query["name"]:
         try:
             report.places = stored_reports(settings, root, report)
@@ -247,7 +247,7 @@ def _from_folder(settings: Config, folder: Path | None, query: dict[str, Any]) -
     return report
 
 
-def _when_complete(ask: Callable[[], CountReport]) -> CountReport:
+def when_complete(ask: Callable[[], CountReport]) -> CountReport:
     report = ask()
     if not report.complete:
         print("Reading stored results, which takes a while the first time", file=sys.stderr)

@@ -13,7 +13,7 @@ from edgesdk.errors import HistoryError, UsageError
 from edgesdk.history.counts.copies import read_sharing
 from edgesdk.history.counts.logs import TimeSpan
 from edgesdk.history.counts.silences import CounterName, read_silences
-from edgesdk.history.store.location import check_mounted
+from edgesdk.history.store.location import check_mounted, is_study
 from edgesdk.history.store.marks import FolderMark, read_mark
 from edgesdk.history.store.ownership import read_owner_id
 from edgesdk.runtime.node_spec import node_name, state_directory
@@ -54,6 +54,7 @@ class CameraAccess:
         self._config = config if node is None else node.config
         self._member: Any = None if node is None else node.inference.member
         self.owner = "" if node is None else read_owner_id(state_directory(node.config.node))
+        self.is_study = node is None and is_study(root)
 
         self.node: str = "" if self._config is None else node_name(self._config.node)
         if credentials := getattr(self._member, "credentials", None):
@@ -65,9 +66,10 @@ class CameraAccess:
         return "km/h" if config is None else config.node.speed_unit
 
     def owns(self, folder: str) -> bool:
-        """Returns whether the node has marked a camera's *folder* as its own."""
+        """Returns whether the node has marked a camera's *folder* as its own. A study has no
+        node, and whoever opens it owns it."""
         mark = self._mark(folder)
-        return mark is not None and mark.belongs_to(self.owner, folder)
+        return self.is_study if mark is None else mark.belongs_to(self.owner, folder)
 
     def may_save_cache(self, folder: str, file: str) -> bool:
         """Returns whether the cache *file* in a camera's *folder* may be written.
@@ -75,7 +77,7 @@ class CameraAccess:
         A command only renews its user's existing caches, so that it adds nothing to a history, and
         leaves no file that the node cannot replace.
         """
-        if self._node is not None:
+        if self._node is not None or self.is_study:
             return self.owns(folder)
         with suppress(OSError):
             return os.lstat(file).st_uid == os.geteuid()

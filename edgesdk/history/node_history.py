@@ -32,6 +32,7 @@ from edgesdk.history.store.blank_history import BlankHistory
 from edgesdk.history.store.hour_folders import HISTORY_VERSION
 from edgesdk.history.store.location import (
     HistoryNote,
+    is_study,
     leave_note,
     mount_guard,
     read_note,
@@ -375,6 +376,11 @@ class LiveHistory(BlankHistory):
         return not self._is_stuck
 
     def _mark_root(self) -> None:
+        if is_study(self.root):
+            raise HistoryError(
+                f"{self.root} is a study, whose results a node would delete with age; open it "
+                "with edgesdk survey --study, or choose another folder"
+            )
         self.mount.check()
         with _unless_full():
             self.root.mkdir(parents=True, exist_ok=True, mode=0o700)

@@ -166,15 +166,8 @@ class _HourFiles(RecordWriter):
         return f"{record.camera}/{_hour_path(record.captured.utc_ns // HOUR)}/{record.app}.jsonl"
 
     def encode(self, record: Record) -> bytes:
-        """Omits images, which can be recreated from the smaller video. Adds the ``trackers`` of an
-        application with zones, which events need."""
         assert isinstance(record, ResultRecord)
-        if record.outputs:
-            outputs = map_images(record.outputs, lambda name, image: None)
-            record = msgspec.structs.replace(record, outputs=outputs)
-            if trackers := self._trackers_of(record):
-                return b'%s,"trackers":%s}' % (encode(record).removesuffix(b"}"), trackers)
-        return encode(record)
+        return stored_line(record, self._trackers_of(record) if record.outputs else b"")
 
     def _trackers_of(self, record: ResultRecord) -> bytes:
         plan = self._current_plan()
@@ -184,8 +177,7 @@ class _HourFiles(RecordWriter):
             self._trackers = {}
             self.cameras_without_boxes = set()
         if plan is not None and key not in self._trackers:
-            trackers = trackers_of(plan, *key)
-            self._trackers[key] = encode(trackers) if trackers else b""
+            self._trackers[key] = encoded_trackers(plan, *key)
         return self._trackers.get(key, b"")
 
     def deliver(self, entries: Sequence[OutboxEntry]) -> DeliveryReport:
@@ -236,6 +228,23 @@ class _HourFiles(RecordWriter):
             if all(line.id != last_count for line in lines):
                 self.last_counts.setdefault(route, last_count)
         return [line.sequence for line in lines]
+
+
+def encoded_trackers(plan: ExecutionPlan, app: str, camera: str) -> bytes:
+    """Returns the ``trackers`` of an application with zones, which events need; else nothing."""
+    trackers = trackers_of(plan, app, camera)
+    return encode(trackers) if trackers else b""
+
+
+def stored_line(record: ResultRecord, trackers: bytes) -> bytes:
+    """Returns *record* as the history has it, with its :func:`encoded_trackers` and without a line
+    break. It omits images, which can be recreated from the smaller video."""
+    if record.outputs:
+        outputs = map_images(record.outputs, lambda name, image: None)
+        record = msgspec.structs.replace(record, outputs=outputs)
+        if trackers:
+            return b'%s,"trackers":%s}' % (encode(record).removesuffix(b"}"), trackers)
+    return encode(record)
 
 
 @lru_cache(maxsize=4)

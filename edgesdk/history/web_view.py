@@ -78,6 +78,11 @@ class HistoryPage:
         """Returns whether this node stores results."""
         return self._root is not None
 
+    def forget_results(self) -> None:
+        """Drops all that it has read, because the stored results were replaced."""
+        with self._lock:
+            self._loaded = None
+
     def call(self, operation: str, body: Mapping[str, Any], node: str = "") -> Any:
         """Answers an HTTP route, which has an untrusted *body* and cannot import the requests.
 
@@ -327,9 +332,10 @@ class HistoryPage:
         from edgesdk.history.audit.tally import TallyStore
         from edgesdk.runtime.node_spec import state_directory
 
-        if self._node is None:
-            raise UsageError("only a running node keeps tallies")
-        store = TallyStore(state_directory(self._node.config.node) / "tallies")
+        config = self._config if self._node is None else self._node.config
+        if config is None:
+            raise UsageError("only a running node or a study keeps tallies")
+        store = TallyStore(state_directory(config.node) / "tallies")
         return answer_tallies(store, body, self.call)
 
     def _search(self, body: Mapping[str, Any]) -> object:
@@ -369,12 +375,15 @@ class HistoryPage:
         It *waits* for a silent peer until the request times out, which a page should not.
         """
         from edgesdk.history.counts.node_counts import CountRequest
-        from edgesdk.history.counts.periods import CountQuery, report_periods
+        from edgesdk.history.counts.periods import CountQuery, report_periods, with_quarters_of
         from edgesdk.history.counts.report import merge_counts, with_only_app, with_only_place
         from edgesdk.history.operation_body import converted
         from edgesdk.history.view_requests import COUNTS
 
         query = converted(body, CountQuery)
+        is_whole_study = self._access().is_study and not query.first and not query.last
+        if is_whole_study and (extent := self._archive().extent()):
+            query = with_quarters_of(query, *extent)
         now_s = time.time()
         periods = report_periods(query, now_s)
         with_places = bool(query.place) or not (query.camera or query.name)

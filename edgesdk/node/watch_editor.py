@@ -141,7 +141,7 @@ class WatchEditor(NodeService):
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise UsageError(f"invalid request: {error}") from None
 
-        ground_fit = _ground_fit(save.params, save.aspect)
+        ground_fit = fitted_ground(save.params, save.aspect)
         if save.dry_run:
             return WatchSettings(params=edited_params({}, save.params), ground_fit=ground_fit)
         if ground_fit is not None:
@@ -424,7 +424,7 @@ class WatchEditor(NodeService):
         return edit_warnings(config, self._own_name(), camera, before, saved, wanted)
 
 
-def _ground_fit(edit: WatchParams, aspect: float) -> GroundProjection | None:
+def fitted_ground(edit: WatchParams, aspect: float) -> GroundProjection | None:
     """Returns None unless *edit* sets a ground. Raises UsageError."""
     if not edit.ground:
         return None

@@ -290,6 +290,10 @@ class PipelineManager:
         self.shared = diff.shared
         self.polled = (*feeds.values(), *leaving)
 
+    def poll_only(self, feeds: Sequence[CameraFeed]) -> None:
+        """Has the dispatcher poll the *feeds* of a caller that has cleared ``opens_cameras``."""
+        self.polled = tuple(feeds)
+
     def lease(self, camera: str) -> CameraLease:
         """Returns the lease of the shared *camera*, which has expired at first. Any thread."""
         return self._leases.setdefault(camera, CameraLease(until_ns=0))

@@ -50,6 +50,7 @@ from edgesdk.capture.readers.ffmpeg_open import (
 from edgesdk.capture.readers.geometry import recorded_geometry, stated_pixel_aspect
 from edgesdk.capture.recording.intra_refresh import refresh_frames
 from edgesdk.capture.recording.lead_in import is_independent, needed_packets
+from edgesdk.capture.recording.links import seek_before
 from edgesdk.capture.recording.recorder import FramePlace, Recorder
 from edgesdk.capture.source import RAW_FORMATS, Kind, Source
 from edgesdk.errors import CaptureError
@@ -222,7 +223,8 @@ class FFmpegReader:
 
         is_raw = os.path.splitext(source.location)[1].lower() in RAW_FORMATS
         self._is_timed_by_index = source.kind is Kind.FILE and (is_raw or source.fps > 0.0)
-        self._is_timed_by_index |= self.raw_rate is not None
+        # The index of a linked slow motion refers to the file's own timestamps.
+        self._is_timed_by_index |= self.raw_rate is not None and not self._is_recording
         self._is_real_time = self._demuxer.is_real_time
         is_avi = self._demuxer.container.format.name == "avi"
         self._lacks_presentation_times = is_avi and bool(context.has_b_frames)
@@ -325,9 +327,13 @@ class FFmpegReader:
 
     def _packets_from_start(self) -> Iterator[ReceivedPacket[Packet[Any]]]:
         packets = self._demuxer.packets(self._stream)
+        if self._is_recording and self._is_timed_by_index:
+            return packets  # a frame's index is known only from the start
         if self._start_ns <= 0 and not self._is_recording:
             return packets
 
+        if self._is_recording:
+            seek_before(self._demuxer.container, self._stream, self._start_ns // 1000)
         since_keyframe: list[ReceivedPacket[Packet[Any]]] = []
         for received in packets:
             presentation_ns = nanoseconds(received.data.pts, self._time_base) or 0

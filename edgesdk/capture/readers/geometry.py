@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, NamedTuple
+
+from edgesdk.capture.recording.links import link_options
 
 TAG_KEY = "description"
 TAG_PREFIX = "edgesdk geometry "
@@ -92,6 +95,8 @@ def _ratio(text: str) -> float:
 
 def recorded_geometry(container: Any) -> CameraGeometry:
     """Returns the geometry with which the file in PyAV's *container* was recorded."""
+    if options := link_options(Path(container.name.removeprefix("file:"))):
+        return CameraGeometry(options.rotate, options.aspect)
     if match := _TAG.fullmatch(container.metadata.get(TAG_KEY, "")):
         with suppress(ValueError):
             return CameraGeometry(int(match[1]), parse_aspect(match[2]))

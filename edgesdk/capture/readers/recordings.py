@@ -6,8 +6,9 @@ A ``recording:`` source names a *selection*: a file with one row for each frame 
 from __future__ import annotations
 
 import itertools
+import os
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from operator import itemgetter
 from pathlib import Path
@@ -18,12 +19,15 @@ from numpy.typing import NDArray
 
 from edgesdk.capture.recording.files import FRAME_ROW, HOUR_MS, unpadded_size, video_name
 from edgesdk.capture.recording.lead_in import has_intra_refresh
+from edgesdk.capture.recording.links import LinkOptions, link_options
 from edgesdk.capture.source import Kind, Source
 from edgesdk.core.sampling import KeyframeClock
 from edgesdk.errors import CaptureError
 
 if TYPE_CHECKING:
     from edgesdk.capture.frames import DecodedFrame
+    from edgesdk.capture.on_demand.sampled_gops import Foresight
+    from edgesdk.capture.readers.ffmpeg import FFmpegReader
 
 __all__ = [
     "NEEDS_NO_VIDEO_KEY",
@@ -132,40 +136,71 @@ class RecordingReader:
         self._folder = Path(source.location).parent / VIDEO_FOLDER
 
     def __iter__(self) -> Iterator[DecodedFrame]:
-        # A new incarnation may go back to an earlier part of the same file.
-        parts = itertools.groupby(self._rows, key=itemgetter("hour", "file_ms", "incarnation"))
-        for _, group in parts:
-            rows = list(group)
+        for rows, options in self._parts():
             if rows[0]["file_ms"] == NO_FILE_MS:
                 yield from map(_black_frame, rows)
-            elif any(row["decode"] for row in rows):
-                yield from self._decode_frames(file_of(self._folder, rows[0]), rows)
-            else:
-                yield from map(_blank_frame, rows)
+                continue
+            first = next((index for index, row in enumerate(rows) if row["decode"]), len(rows))
+            if options is None and first < len(rows):
+                first = 0  # its file is short
+            yield from map(_blank_frame, rows[:first])
+            if first < len(rows):
+                yield from self._decode_frames(rows[first:], options)
 
-    def _decode_frames(self, path: Path, rows: list[np.void]) -> Iterator[DecodedFrame]:
-        """Yields the frames of *rows* in one file. Small frames may share a frame of the video."""
+    def _parts(self) -> Iterator[tuple[list[np.void], LinkOptions | None]]:
+        """Yields the rows that are read in one go, with the options of a linked file."""
+        # A new incarnation may go back to an earlier part of the same file.
+        groups = itertools.groupby(self._rows, key=itemgetter("hour", "file_ms", "incarnation"))
+        segments = (list(group) for _, group in groups)
+        for (*_, options), same_file in itertools.groupby(segments, key=self._file_key):
+            yield list(itertools.chain.from_iterable(same_file)), options
+
+    def _file_key(self, rows: list[np.void]) -> tuple[str, int, LinkOptions | None]:
+        path = file_of(self._folder, rows[0])
+        options = link_options(path)
+        file = f"{rows[0]['hour']} {path.name}" if options is None else os.path.realpath(path)
+        return file, int(rows[0]["incarnation"]), options
+
+    def _open(
+        self, rows: list[np.void], options: LinkOptions | None, foresee: Foresight
+    ) -> FFmpegReader:
         from edgesdk.capture.readers.ffmpeg import FFmpegReader  # a query needs no OpenCV
 
+        path = file_of(self._folder, rows[0])
         file_source = Source(
             kind=Kind.FILE,
             location=str(path),
             redacted=str(path),
             max_pixels=self._source.max_pixels,
             threads=self._source.threads,
+            fps=0.0 if options is None else options.fps,
+            decode="" if options is None else self._source.decode,
         )
         needs_keyframes_only = all(row["key"] and not is_small_frame(row) for row in rows)
-        remaining = deque(rows)
         first_us = min(int(row["file_us"]) for row in rows)
         start_us = first_us + 1 if first_us else 0  # the times are rounded
+        return FFmpegReader(
+            file_source,
+            keys_only=needs_keyframes_only and not file_source.fps and not has_intra_refresh(path),
+            is_recording=True,
+            start_ns=start_us * 1000,
+            qp=False,
+            foresee=None if options is None else foresee,
+        )
+
+    def _decode_frames(
+        self, rows: list[np.void], options: LinkOptions | None
+    ) -> Iterator[DecodedFrame]:
+        """Yields the frames of *rows* in one file. Small frames may share a frame of the video."""
+        remaining = deque(rows)
+        needed_us = {int(row["file_us"]) for row in rows if row["decode"]}
+        media_ns = 0  # of the last frame
+
+        def foresee(frames: Sequence[tuple[int, bool]], fps: float) -> list[bool]:
+            return [_microseconds(media_ns + offset_ns) in needed_us for offset_ns, _ in frames]
+
         try:
-            reader = FFmpegReader(
-                file_source,
-                keys_only=needs_keyframes_only and not has_intra_refresh(path),
-                is_recording=True,
-                start_ns=start_us * 1000,
-                qp=False,
-            )
+            reader = self._open(rows, options, foresee)
         except CaptureError as error:
             self.damaged += len(remaining)
             self.note = str(error)
@@ -173,12 +208,14 @@ class RecordingReader:
 
         try:
             for frame in reader:
-                file_us = round((frame.media_ns or 0) / 1000)
+                media_ns = frame.media_ns or 0
+                file_us = _microseconds(media_ns)
                 # Small frames without video are a microsecond later, even those before this frame.
                 while remaining and remaining[0]["file_us"] <= file_us + 1:
                     row = remaining.popleft()
-                    if row["file_us"] == file_us:
-                        yield _as_analysed(frame, row)
+                    is_decoded = row["file_us"] == file_us and (row["decode"] or frame.load is None)
+                    if is_decoded and (decoded := frame.loaded()):
+                        yield _as_analysed(decoded, row, options)
                     elif row["decode"]:
                         self.damaged += 1
                     else:
@@ -199,9 +236,13 @@ class RecordingReader:
         """Does nothing: each file is closed at its end."""
 
 
-def _as_analysed(frame: DecodedFrame, row: np.void) -> DecodedFrame:
+def _microseconds(media_ns: int) -> int:
+    return (media_ns + 500) // 1000
+
+
+def _as_analysed(frame: DecodedFrame, row: np.void, options: LinkOptions | None) -> DecodedFrame:
     """Returns *frame* with the capture time and the size that *row* had live."""
-    if is_small_frame(row):
+    if is_small_frame(row) or (options is not None and frame.size != options.size):
         assert frame.resized is not None
         frame = frame.resized((int(row["width"]), int(row["height"])))
     return replace(_without_padding(frame, row), media_ns=None, taken_ns=int(row["mono_ns"]))

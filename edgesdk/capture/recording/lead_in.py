@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from datetime import datetime, timezone
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from edgesdk.capture.recording.intra_refresh import refresh_frames
 
 _GAP_MS = 2000
 _REFRESHES = 2  # the image after one may be approximate
+_EXAMINED_PACKETS = 3000  # more than a recorded file has; a linked one may last for hours
 _LOCAL_FILE = {"protocol_whitelist": "file"}
 
 
@@ -32,7 +34,8 @@ def has_intra_refresh(file: Path) -> bool:
         av.open(str(file), options=_LOCAL_FILE) as container,
     ):
         stream = container.streams.video[0]
-        return any(refresh_frames(packet, stream) for packet in container.demux(stream))
+        packets = islice(container.demux(stream), _EXAMINED_PACKETS)
+        return any(refresh_frames(packet, stream) for packet in packets)
     return False
 
 

@@ -241,7 +241,10 @@ class CountReader:
         """Returns when each counter began, if that was within a day of the *camera*'s first hour.
 
         It is unknown if that hour is not among *days*, or if retention may have deleted others.
+        A study has none: its first period lacks the time before the first frame.
         """
+        if self._access.is_study:
+            return {}
         first_ns, _ = min(_first_hours(str(self._archive.root / camera)), default=(0, ""))
         first_us = first_ns // MICROSECOND
         day_us = first_us - first_us % _DAY_US

@@ -109,6 +109,14 @@ def report_periods(query: CountQuery, now_s: float) -> ReportPeriods:
     return ReportPeriods(first, last, step, steps, previous, _bounds(today))
 
 
+def with_quarters_of(query: CountQuery, start_ns: int, end_ns: int) -> CountQuery:
+    """Returns *query* for the quarters of an hour from that of *start_ns* to that of *end_ns*."""
+    first_s = start_ns // SECOND // _SLOT_S * _SLOT_S
+    last_s = end_ns // SECOND // _SLOT_S * _SLOT_S
+    first, last = with_offset(first_s), with_offset(last_s + _SLOT_S)
+    return msgspec.structs.replace(query, first=first, last=last)
+
+
 def absolute_time(text: str, now_s: float, *, is_end: bool = False) -> str:
     """Returns a day or time of a query in ISO 8601. Raises UsageError."""
     start_s, end_s = _span_of(text, now_s, is_end=is_end)

@@ -74,12 +74,7 @@ def replay_node(
     # Not in the archive: it may be read-only, and other runs may be reading it.
     scratch = tempfile.TemporaryDirectory(prefix="edgesdk-selection-")
     with scratch as folder, closing(ReplayHistory(archive.root)) as history:
-        files = {camera: Path(folder, camera, "selection") for camera in spans}
-        for camera, file in files.items():
-            file.parent.mkdir()
-            file.with_name(VIDEO_FOLDER).symlink_to((archive.root / camera).absolute())
-            file.touch()
-
+        files = {camera: new_selection(Path(folder, camera), archive, camera) for camera in spans}
         uris = {camera: f"recording:{file}" for camera, file in files.items()}
         if present is not None:
             private_cameras = {
@@ -97,30 +92,28 @@ def replay_node(
         for number, (camera, file) in enumerate(files.items()):
             if camera not in plan.cameras:
                 continue
-            stored = history.stored(camera)
             if present is not None:
+                stored = history.stored(camera)
                 heads = None if quick else present.heads
                 stored.follow(StageGraph(plan, camera), present.sources.get(camera), heads)
-            selection = _Selection(
-                plan, camera, archive, stored.values, quick=quick, complete=complete
-            )
 
             def report_progress(share: float, cameras_done: int = number) -> None:
                 progress("checking stored values", (cameras_done + share) / len(files))
 
-            history.gates[camera] = selection.write(file, *spans[camera], report_progress)
-            history.left_out += selection.left_out
-
-            rows = read_selection(parse_source(uris[camera]))
-            history.rows[camera] = np.asarray(rows)  # a memmap is slow to index
-            stored.add_rows(history.rows[camera])
-            has_doubtful_crops = np.concatenate(selection.has_doubtful_crops)
-            if has_doubtful_crops.any():
-                may_lack = may_lack_crops(StageGraph(plan, camera), stored, rows)
-                writable_rows = np.memmap(file, rows.dtype, mode="r+")  # *rows* show its changes
-                writable_rows["decode"] |= has_doubtful_crops & may_lack
-            history.work[camera] = np.cumsum(1 + _DECODING_COST * rows["decode"].astype(np.int64))
+            selection = FrameSelection(
+                plan, camera, archive, history, quick=quick, complete=complete
+            )
+            selection.write(file, *spans[camera], report_progress)
         yield node
+
+
+def new_selection(folder: Path, archive: Archive, camera: str) -> Path:
+    """Creates *folder* with an empty selection of the frames of *camera*, and returns its file."""
+    folder.mkdir()
+    (folder / VIDEO_FOLDER).symlink_to((archive.root / camera).absolute())
+    file = folder / "selection"
+    file.touch()
+    return file
 
 
 def _recorded_spans(
@@ -238,15 +231,15 @@ class _RowFlags:
         self.has_doubtful_crops = np.zeros(count, np.bool_)
 
 
-class _Selection:
-    """Selects the frames of one camera for a run over recordings."""
+class FrameSelection:
+    """Selects the frames of one camera for a run over recordings, and tells its *history*."""
 
     def __init__(
         self,
         plan: ExecutionPlan,
         camera: str,
         archive: Archive,
-        values: UpdatedValues,
+        history: ReplayHistory,
         *,
         quick: bool,
         complete: bool,
@@ -254,19 +247,35 @@ class _Selection:
         self._plan = plan
         self._camera = camera
         self._archive = archive
-        self._values = values
+        self._history = history
         self._quick = quick
         self._complete = complete
-        self.left_out = 0
-        """Frames that a live run should have processed, but missed."""
-        self.has_doubtful_crops: list[NDArray[np.bool_]] = []
-        """That flag of the written rows, for each day."""
+        self._left_out = 0  # frames that a live run should have processed, but missed
+        self._has_doubtful_crops: list[NDArray[np.bool_]] = []  # of the written rows, by day
 
     def write(
         self, file: Path, start_ns: int, end_ns: int, report_progress: Callable[[float], None]
+    ) -> None:
+        """Writes the rows (SELECTED_ROW) to *file*, with ``decode`` set where pixels are needed."""
+        history, camera = self._history, self._camera
+        history.gates[camera] = self._select(file, start_ns, end_ns, report_progress)
+        history.left_out += self._left_out
+
+        stored = history.stored(camera)
+        rows = read_selection(parse_source(f"recording:{file}"))
+        history.rows[camera] = np.asarray(rows)  # a memmap is slow to index
+        stored.add_rows(history.rows[camera])
+        has_doubtful_crops = np.concatenate(self._has_doubtful_crops)
+        if has_doubtful_crops.any():
+            may_lack = may_lack_crops(StageGraph(self._plan, camera), stored, rows)
+            writable_rows = np.memmap(file, rows.dtype, mode="r+")  # *rows* show its changes
+            writable_rows["decode"] |= has_doubtful_crops & may_lack
+        history.work[camera] = np.cumsum(1 + _DECODING_COST * rows["decode"].astype(np.int64))
+
+    def _select(
+        self, file: Path, start_ns: int, end_ns: int, report_progress: Callable[[float], None]
     ) -> frozenset[str]:
-        """Writes the rows (SELECTED_ROW) to *file*, with ``decode`` set where pixels are needed.
-        Returns the gates whose decisions are stored for all rows.
+        """Writes the rows, and returns the gates whose decisions are stored for all of them.
 
         A gate that missed some frames reprocesses all of them, because its decisions depend on
         earlier frames. Unless the run is complete, the last seconds of a killed live run do not
@@ -291,14 +300,14 @@ class _Selection:
         *,
         use_stored_gates: bool,
     ) -> None:
-        self.left_out = 0
-        self.has_doubtful_crops.clear()
+        self._left_out = 0
+        self._has_doubtful_crops.clear()
         graph = StageGraph(self._plan, self._camera)
         keyframes = KeyframeClock()
         is_exact = use_stored_gates and not self._quick
         last_id = 0, 0
 
-        values = self._values
+        values = self._history.stored(self._camera).values
         with closing(values), file.open("wb") as out:
             gates = _Gates(
                 values if use_stored_gates else None, all_stored=is_exact and self._complete
@@ -316,13 +325,13 @@ class _Selection:
                 is_for_timing = rows["key"] & ~flags.is_needed & needs_all_keyframes(graph)
                 if is_exact and not self._complete:
                     is_left_out = _missed_by_live_run(rows, flags)
-                    self.left_out += int(is_left_out.sum())
+                    self._left_out += int(is_left_out.sum())
                     flags.is_needed &= ~is_left_out
                     if is_left_out.any():  # a keyframe may be picked in place of such a frame
                         rows["decode"] |= is_for_timing
                 is_selected = flags.is_needed | is_for_timing
                 out.write(rows[is_selected].tobytes())
-                self.has_doubtful_crops.append(flags.has_doubtful_crops[is_selected])
+                self._has_doubtful_crops.append(flags.has_doubtful_crops[is_selected])
 
 
 def _examine_rows(

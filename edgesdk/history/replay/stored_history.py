@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.capture.readers.recordings import frame_of
 from edgesdk.errors import HistoryError
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.plan import ExecutionPlan
@@ -20,7 +21,7 @@ from edgesdk.runtime.pipeline.feed.signals import SignalValues
 from edgesdk.runtime.pipeline.services import Replay, Start
 from edgesdk.runtime.pipeline.stages import Stage
 from edgesdk.runtime.pipeline.stored_values import BY_BOX
-from edgesdk.runtime.pipeline.tracking import KEYS_BEYOND_PIXELS
+from edgesdk.runtime.pipeline.tracking import KEYS_BEYOND_PIXELS, NO_TOTALS_KEY, RESTART_KEY
 from edgesdk.support.durations import format_time
 from edgesdk.support.records import PeerShare
 from edgesdk.values import Detections
@@ -42,7 +43,7 @@ class ReplayHistory(BlankHistory, Replay):
         left_out: The number of frames that live runs missed and that this run skips.
     """
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, *, keeps_values: bool = True) -> None:
         self.reused = 0
         self.left_out = 0
         self.gates: dict[str, frozenset[str]] = {}
@@ -53,8 +54,8 @@ class ReplayHistory(BlankHistory, Replay):
         self._root = root
         self._writer = ValueWriter(self.folder, live=False)
         # An interrupted run resumes where it stopped.
-        self.keep = self._writer.keep
-        self.keep_gate = self._writer.keep_gate
+        self.keep = self._writer.keep if keeps_values else _keep_nothing
+        self.keep_gate = self._writer.keep_gate if keeps_values else _keep_nothing
         self._cameras: dict[str, StoredCamera] = {}
 
     def value(self, camera: str, operator: str, info: FrameInfo, count: int) -> StoredValue | None:
@@ -105,6 +106,12 @@ class ReplayHistory(BlankHistory, Replay):
     def signals(self, camera: str, info: FrameInfo) -> SignalValues:
         return self.stored(camera).signals(camera, info)
 
+    def note_restart(self, camera: str) -> None:
+        """Stores that the trackers of *camera* begin anew with the first frame of its selection."""
+        for row in self.rows[camera][:1]:
+            for key in (RESTART_KEY, NO_TOTALS_KEY):
+                self.keep_gate(camera, key, FrameInfo(**frame_of(row)), True)
+
     def start_between(self, camera: str, earlier: FrameInfo, later: FrameInfo) -> Start:
         return self.stored(camera).start_between(camera, earlier, later)
 
@@ -153,6 +160,10 @@ class ReplayHistory(BlankHistory, Replay):
         if camera not in self._cameras:
             self._cameras[camera] = StoredCamera(self.folder(camera))
         return self._cameras[camera]
+
+
+def _keep_nothing(*arguments: object, **options: object) -> None:
+    pass
 
 
 def _frame_id(row: np.void) -> tuple[int, int]:

@@ -151,6 +151,11 @@ class Archive:
             if first_ns < end_ns and last_ns >= start_ns
         ]
 
+    def extent(self) -> tuple[int, int] | None:
+        """Returns the times of the first and the last recorded frame of any camera, or None."""
+        periods = [one for name in self.cameras() for one in self.recorded(name, 0, _FOREVER_NS)]
+        return (min(periods)[0], max(end_ns for _, end_ns in periods)) if periods else None
+
     def playback_start(self, camera: str, utc_ns: int, *, seek: bool) -> int | None:
         """Returns the time of the first frame from *utc_ns* on or, with *seek*, of the nearest."""
         if seek:

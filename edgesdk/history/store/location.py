@@ -19,6 +19,9 @@ from edgesdk.history.store.hour_folders import HISTORY_VERSION
 from edgesdk.support.files import write_atomically
 from edgesdk.support.stores import check_folder
 
+STUDY_FILE = "study.json"
+"""Is in a history that ``edgesdk survey`` has made of video files."""
+
 _NOTE = "history.json"
 
 
@@ -43,6 +46,11 @@ class HistoryNote(msgspec.Struct):
     cache: str = ""
     searched: dict[str, str] = {}
     node: str = ""
+
+
+def is_study(root: Path) -> bool:
+    """Returns whether the history in *root* is a study, in which nothing may expire."""
+    return os.path.isfile(root / STUDY_FILE)
 
 
 def read_note(config: Config) -> HistoryNote | None:

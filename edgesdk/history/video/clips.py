@@ -25,6 +25,7 @@ from edgesdk.capture.recording.lead_in import (
     is_independent,
     needed_packets,
 )
+from edgesdk.capture.recording.links import seek_before
 from edgesdk.errors import CaptureError, HistoryError, UsageError
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.marks import read_mark
@@ -387,6 +388,7 @@ def _packets(
     # Half an interval: the times of other NVRs' frames are approximate.
     has_started = False
     last_us = segment.end_us - segment.step_us // 2
+    seek_before(video, stream, segment.first_us)
     try:
         for packet in video.demux(stream):
             if not packet.size or packet.pts is None:

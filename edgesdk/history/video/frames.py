@@ -18,6 +18,7 @@ from edgesdk.capture.readers.recordings import file_of as file_of
 from edgesdk.capture.readers.recordings import is_small_frame
 from edgesdk.capture.recording.files import unpadded_size
 from edgesdk.capture.recording.lead_in import is_independent, needed_packets
+from edgesdk.capture.recording.links import seek_before
 from edgesdk.errors import CaptureError
 from edgesdk.history.video.reader import open_video, presentation_us, upright_pixels
 from edgesdk.support.time_units import SECOND
@@ -38,8 +39,8 @@ def written_frame_ns(archive: Archive, camera: str, frame_ns: int) -> int:
     rows = archive.video_rows(camera, frame_ns - _TAIL_NS, frame_ns + _TAIL_NS)
     rows = rows[rows["utc_ns"].argsort(kind="stable")]
     earlier_rows = rows[rows["utc_ns"] <= frame_ns]
-    if not len(earlier_rows):
-        return frame_ns
+    if not len(earlier_rows) or file_of(archive.root / camera, earlier_rows[-1]).is_symlink():
+        return frame_ns  # a linked file was indexed from the disk
     later_rows = rows[len(earlier_rows) :]
     if (later_rows["file_ms"] == earlier_rows[-1]["file_ms"]).sum() >= _MAX_UNWRITTEN_FRAMES:
         return frame_ns
@@ -81,6 +82,7 @@ def decoded_rows(
         open_video(file_of(camera, rows[0])) as (container, stream),
         closing(FrameConverter(recorded_geometry(container))) as converter,
     ):
+        seek_before(container, stream, min(remaining))
         packets = container.demux(stream)
         first = needed_packets(list(islice(packets, 1)), stream, file_of(camera, rows[0]))
         for frame in chain.from_iterable(map(stream.decode, chain(first, packets))):
@@ -111,8 +113,9 @@ def pixels_in(path: Path, target_us: int) -> NDArray[np.uint8]:
 
     av.logging.set_level(None)
     with open_video(path) as (container, stream):
-        # The file has no index: packets are read from its start, and decoded from the last key
-        # frame that is shown before the target.
+        # A recorded file has no index: packets are read from its start, and decoded from the last
+        # key frame that is shown before the target.
+        seek_before(container, stream, target_us)
         needed: list[Any] = []
         for packet in container.demux(stream):
             shown_us = -1 if packet.pts is None else presentation_us(packet, stream)

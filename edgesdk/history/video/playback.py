@@ -217,8 +217,8 @@ class ClipStore(HeldClips):
         segments = find_segments(self._archive, body.camera, body.at_ns, body.until_ns)
         size = 0
         for segment in segments:
-            with suppress(OSError):
-                size += segment.path.stat().st_size
+            with suppress(OSError):  # of a linked file, only a part is cut
+                size += segment.path.lstat().st_size
         if size > EXPORT_BYTES:
             raise UsageError(
                 f"that is {format_size(size)} of video, and downloads are limited to "

@@ -8,7 +8,7 @@ import os
 import re
 import shutil
 from collections.abc import Iterable
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import Any, TypeAlias
 from urllib.parse import quote, urlsplit
 
@@ -94,7 +94,7 @@ def _files_among(source: str, paths: Iterable[Path]) -> list[Path]:
     return images or videos
 
 
-def natural_order(path: Path) -> list[Any]:
+def natural_order(path: PurePath) -> list[Any]:
     """Sorts ``frame2`` before ``frame10``."""
     parts = re.split(r"(\d+)", str(path))
     return [int(part) if position % 2 else part for position, part in enumerate(parts)]

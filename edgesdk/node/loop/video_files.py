@@ -81,10 +81,6 @@ class PlayedVideos:
         """Returns the position in :attr:`paths` of the file that has this frame."""
         return bisect.bisect_right(self._ends, frame_index) - 1
 
-    def first_frame_of(self, position: int) -> int:
-        """Returns the index of the first frame of a file that has begun."""
-        return self._ends[position]
-
     def update(self) -> None:
         """Notes the files that have ended since the last call, and logs their problems."""
         lines: list[bytes] = []

@@ -167,6 +167,13 @@ def _pinned_models(spec: NodeSpec) -> dict[str, str]:
     return pinned
 
 
+def begin_choices(history: Path) -> None:
+    """Marks a *history* that has recordings before it has chosen a model, so that it is not taken
+    for one of release 0.2. Raises ModelError."""
+    if not (history / _CHOICES_FILE).exists():
+        write_choices(history / _CHOICES_FILE, ModelChoices())
+
+
 def _read_copy(history: Path) -> Mapping[str, str] | None:
     """See :data:`~edgesdk.models.choices.StoredChoices`."""
     try:

@@ -160,7 +160,7 @@ function open(id, tally, moment) {
 async function begin(source) {
   const wantedMs = new Date(form.from.value).getTime();
   const moment = await momentOf(source, wantedMs);
-  if (moment.lines.size === 0) throw new Error(`${source.title} has no line. Draw one on the page Live.`);
+  if (moment.lines.size === 0) throw new Error(`${source.title} has no line. Draw one on the page ${document.querySelector("nav a")?.textContent}.`);
   const id = `${Date.now()}-${Math.random().toString(36).slice(2, 8)}`;
   const tally = { ...source, lines: [...moment.lines.keys()], watched: [], crossings: [], revision: 0 };
   open(id, tally, moment);
@@ -204,7 +204,7 @@ async function load() {
   listTallies(tallies);
   const sources = await offerStoredCameras(form.camera);
   if (sources.length === 0) report('No camera is recorded yet. Give one a retention period, such as keep = "7d".');
-  form.from.value = inputTime(Date.now() - PROPOSED_MS);
+  form.from.value = inputTime(status.study?.periods[0][0] ?? Date.now() - PROPOSED_MS);
   form.hidden = !status.may_edit;
   form.addEventListener("submit", (event) => {
     event.preventDefault();

@@ -3,6 +3,7 @@
 import { Poller } from "/shared/polling.js";
 
 const TIMEOUT_MS = 10000;
+const STUDY_POLL_MS = 2000;
 const PAGES = [["/", "Live"], ["/counts", "Counts"], ["/events", "Events"], ["/past", "Recordings"], ["/cluster", "Cluster"]];
 const TONES = { streaming: "good", delivering: "good", stalled: "warn", reconnecting: "warn", retrying: "warn", failed: "bad", offline: "bad", "not answering": "warn" };
 
@@ -77,6 +78,17 @@ function addSignOut(nav, account) {
   nav.append(button);
 }
 
+// A study of video files has no live view and no cluster. Its notes stand on every page.
+function showStudy(nav, notes) {
+  if (!document.body.classList.contains("study")) {
+    document.body.classList.add("study");
+    nav.querySelector('[href="/cluster"]').remove();
+    for (const link of document.querySelectorAll('a[href="/"]')) link.textContent = "Lines";
+    nav.parentElement.after(Object.assign(element("div"), { id: "study-notes", role: "status" }));
+  }
+  showAlerts(document.getElementById("study-notes"), notes.map((note) => `${note[0].toUpperCase()}${note.slice(1)}`), "advice");
+}
+
 // Fills the header's <nav>, with a sign-out button for a client that has signed in.
 export async function showNavigation() {
   const nav = document.querySelector("header nav");
@@ -86,8 +98,9 @@ export async function showNavigation() {
     return link;
   }));
   await new Poller(async () => {
-    const { account } = await readJson("/cameras");
+    const { account, study } = await readJson("/cameras");
     if (account) addSignOut(nav, account);
-    return Infinity;
+    if (study) showStudy(nav, study.notes);
+    return study ? STUDY_POLL_MS : Infinity;
   }).refresh();
 }

@@ -81,6 +81,7 @@ let pendingRefreshes = 0;
 const knownNodes = new Set();
 const poller = new Poller(refresh);
 
+const isStudy = () => document.body.classList.contains("study");
 const dateOf = (/** @type {string} */ time) => new Date(time.slice(0, 10));
 const clockOf = (/** @type {string} */ time) => time.slice(11, 16);
 
@@ -182,8 +183,8 @@ function weeklyChange(counter, shown) {
 function totalsOf(counter, shown) {
   const totals = element("div", "outputs");
   /** @type {[Figures, string][]} */
-  const groups = [[counter.today, "today"]];
-  if (shown.from !== shown.today) groups.push([counter.total, "this period"]);
+  const groups = isStudy() ? [] : [[counter.today, "today"]];
+  if (shown.from !== shown.today || isStudy()) groups.push([counter.total, "this period"]);
   for (const [figures, caption] of groups) {
     totals.append(figure(countText(figures.in), `${COUNTED[counter.kind]} ${caption}`));
     if (counter.kind === "line") totals.append(figure(countText(figures.out), `out ${caption}`));
@@ -421,7 +422,7 @@ addEventListener("resize", showCounters);
 
 checkBeforeDownload(byId("csv"), (/** @type {string} */ message) => showNotes([message]));
 
-showNavigation();
+showNavigation().then(() => isStudy() && showCounters());
 const linkedCamera = query.get("camera");
 if (linkedCamera) field("camera").add(new Option(linkedCamera, linkedCamera));
 if (linkedCamera || query.get("app")) new Poller(offerAllChoices).refresh();

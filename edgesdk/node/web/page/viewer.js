@@ -39,17 +39,19 @@ const sessions = new Map();
 /** @type {WatchSession} */
 let session;
 let imageStyle = "";
+let isLive = true;
 
 const unsavedSessions = () => [...sessions.values()].filter((other) => other.hasChanges);
 const savedCounterNames = () => Object.keys({ ...session.params.lines, ...session.params.zones });
 
 /**
- * Opens the live view of a camera.
+ * Opens the live view of a camera. For a study, the caller shows a frame in the dialog's image.
  * @param {string} name
- * @param {{cameras: Record<string, any>, node: string, may_edit: boolean}} status The response of /cameras.
+ * @param {{cameras: Record<string, any>, node: string, may_edit: boolean, study?: object}} status The response of /cameras.
  */
 export function open(name, status) {
   if (viewer.open) return;
+  isLive = !status.study;
   const { camera } = status.cameras[name];
   const apps = Object.values(status.cameras).flatMap((entry) => Object.keys(entry.applications));
   const [cameraName, owner = status.node] = name.split("@");
@@ -64,7 +66,7 @@ export function open(name, status) {
   const aspect = camera.width && camera.height ? camera.width / camera.height : 16 / 9;
   part(".frame").style.setProperty("--aspect", String(aspect));
   part("h2").textContent = camera.title || name;
-  image.alt = `live view of ${camera.title || name}`;
+  image.alt = `${isLive ? "live view" : "frame"} of ${camera.title || name}`;
   snippets.open = false;
   history.replaceState(null, "", `#camera=${encodeURIComponent(name)}`);
   viewer.showModal();
@@ -118,8 +120,8 @@ function show() {
   showDraft();
   showGrid();
   const isEditing = board.selected !== null || session.hasChanges;
-  showImage(isEditing);
-  board.labelsCounters = isEditing;
+  if (isLive) showImage(isEditing);
+  board.labelsCounters = isEditing || !isLive;
   board.render();
   paths.follow(board.shapes, board.selected, button("paths").getAttribute("aria-pressed") === "true");
   showShapeList();
@@ -180,6 +182,7 @@ function showSelection(shape) {
 
 /** Returns a notice for each total that saving would restart. */
 function restartNotices() {
+  if (!isLive) return []; // a study is counted again
   const successors = newCounters(session.draft).filter((shape) => shape.savedName || savedCounterNames().includes(shape.name.trim()));
   return successors.map((shape) => `The total of the ${shape.savedName ? "renamed" : "new"} ${nounOf(shape)} ${shape.name.trim()} starts at 0.`);
 }
@@ -210,7 +213,7 @@ function setText(target, text) {
 /** @param {Shape | null} shape */
 function showSnippets(shape) {
   const [cameraName] = session.camera.split("@");
-  const file = `node.toml on ${session.node}`;
+  const file = isLive ? `node.toml on ${session.node}` : "study.toml";
   let action = session.hasWatch ? `In ${file}, replace these lines` : `Add these lines to ${file}`;
   let text = watchTable(session.app, cameraName, withChanges(session.params, session.changes));
   if (session.isCustom) {
@@ -218,7 +221,7 @@ function showSnippets(shape) {
     action = `In ${file}, set these keys in the params of [apps.${session.app}]`;
     text = tomlEntries(session.changes) || "# nothing has changed";
   }
-  setText(part(".how"), `${action}, then reload or restart that node.`);
+  setText(part(".how"), `${action}, then ${isLive ? "reload or restart that node" : "run the survey again"}.`);
   setText(part("pre"), text);
 
   const python = shape && isCounter(shape) ? code(nounOf(shape), shape.points) : "";
@@ -301,7 +304,7 @@ viewer.addEventListener("close", () => {
   paths.open("");
   showUnsaved();
   imageStyle = "";
-  closeCamera(image);
+  if (isLive) closeCamera(image);
   history.replaceState(null, "", location.pathname);
 });
 askBeforeLeaving(() => unsavedSessions().length > 0);

@@ -1,0 +1,309 @@
+"""Finds when each file of a survey was filmed, from its name, its tags and its timestamps. Pure.
+
+Times are nanoseconds since 1970, and texts without an offset are in the local time zone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import accumulate, pairwise, takewhile
+from typing import Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from edgesdk.errors import UsageError
+from edgesdk.node.survey.names import chapter_of, series_of, times_in_names, wrapped_counter
+from edgesdk.node.survey.video_file import VideoFile
+from edgesdk.support.durations import format_seconds, format_time, parse_time
+from edgesdk.support.time_units import DAY, MILLISECOND, MINUTE, SECOND
+
+FRAME_TIME_TAG = "time of the first frame"
+_APPLE_TAG = "com.apple.quicktime.creationdate"
+_ANDROID_TAG = "com.android.version"
+_CREATION_TAG = "creation_time"
+TIME_TAGS = (_APPLE_TAG, _ANDROID_TAG, _CREATION_TAG)
+
+TOLERANCE_NS = 2 * SECOND
+"""Between the end of a file and the start of the next, whose times are in whole seconds."""
+
+_ROUNDING_NS = 950 * MILLISECOND  # less than a lost or repeated second, by more than a frame
+_ROUNDING_NEIGHBOURS = 4  # on each side of a join
+_NAME_AND_TAG_NS = 5 * SECOND  # a phone takes a moment to begin and to close a file
+_REPEATED_NS = 10 * SECOND  # a recorder repeats at most this much of its last file
+_UNSET_CLOCK_NS = 2 * 365 * DAY
+_ZONE_STEP_NS = 15 * MINUTE
+_USE_TABLE = "give --start a table with each file's time"
+
+Evidence = Literal["name", "metadata", "table", "start"]
+
+
+class DatedFile(msgspec.Struct, frozen=True):
+    """Holds a *file*, when its first frame was filmed, and the *evidence* for that."""
+
+    file: VideoFile
+    start_ns: int
+    evidence: Evidence
+
+    @property
+    def end_ns(self) -> int:
+        return self.start_ns + self.file.duration_ns
+
+
+def timeline(
+    files: Sequence[VideoFile], start: str | Mapping[str, str], now_ns: int
+) -> list[DatedFile]:
+    """Returns *files* in the order of their times. Raises UsageError if these are in doubt.
+
+    *start* is ``name``, ``metadata``, each file's time by its path, or the time of the first file,
+    which the others then follow in the given order.
+    """
+    if not isinstance(start, str):
+        dated = [
+            DatedFile(file, _parsed(start[file.path], f"the table has {file.name} at"), "table")
+            for file in files
+        ]
+    elif start == "name":
+        dated = _by_name(files)
+    elif start == "metadata":
+        dated = _by_metadata(files)
+    else:
+        dated = _in_a_row(files, _parsed(start, "--start", now_ns))
+
+    dated.sort(key=lambda one: one.start_ns)
+    check_overlaps(dated)
+    last = max(dated, key=lambda one: one.end_ns)
+    if last.end_ns > now_ns + TOLERANCE_NS:
+        raise UsageError(
+            f"{last.file.name} would last until {format_time(last.end_ns)}, which is in the "
+            "future; check --start and the time zone"
+        )
+    return _without_rounding(dated)
+
+
+def _parsed(text: str, subject: str, now_ns: int = 0) -> int:
+    try:
+        time_ns = parse_time(text, now_ns)
+    except ValueError as error:
+        remedy = "" if now_ns else f"; {_USE_TABLE}"
+        raise UsageError(f"{subject} {text!r}: {error}{remedy}") from None
+    if time_ns < _UNSET_CLOCK_NS:
+        raise UsageError(f"{subject} {text!r}: that clock was not set; give --start the true time")
+    return time_ns
+
+
+def _if_valid(text: str) -> int | None:
+    """Returns the time in a name or a tag that only serves as a check; None if it is of no use."""
+    try:
+        return _parsed(text, "")
+    except UsageError:
+        return None
+
+
+def _lacks_time(file: VideoFile, place: str) -> UsageError:
+    return UsageError(
+        f"{file.name} has no date and time in its {place}; if the files have no gaps, give --start "
+        f'the first one\'s time, such as "2027-01-03 07:00"; otherwise {_USE_TABLE}'
+    )
+
+
+def _named_texts(files: Sequence[VideoFile]) -> list[str]:
+    return times_in_names([file.path for file in files])
+
+
+def _by_name(files: Sequence[VideoFile]) -> list[DatedFile]:
+    dated = []
+    for file, text in zip(files, _named_texts(files), strict=True):
+        if not text:
+            raise _lacks_time(file, "name, such as 20270103_070000")
+        dated.append(DatedFile(file, _parsed(text, f"the name of {file.name} has"), "name"))
+    return dated
+
+
+def _tagged_text(file: VideoFile) -> tuple[str, int]:
+    """Returns the time in the tags of *file* or nothing, and how long after its start that is."""
+    if text := file.tags.get(FRAME_TIME_TAG) or file.tags.get(_APPLE_TAG):
+        return text, 0
+    return file.tags.get(_CREATION_TAG, ""), file.duration_ns if _ANDROID_TAG in file.tags else 0
+
+
+def _by_metadata(files: Sequence[VideoFile]) -> list[DatedFile]:
+    dated: list[DatedFile] = []
+    chapters = {chapter_of(file.path): file for file in files}
+    for file, named in zip(files, _named_texts(files), strict=True):
+        text, delay_ns = _tagged_text(file)
+        if not text:
+            raise _lacks_time(file, "metadata")
+        start_ns = _parsed(text, f"the metadata of {file.name} has") - delay_ns
+
+        # The chapters of a recording may all have the time of its first.
+        chapter = chapter_of(file.path)
+        for number in range(1, chapter.number) if chapter else ():
+            assert chapter is not None
+            earlier = chapters.get(chapter._replace(number=number))
+            if earlier is None:
+                raise _lacks_chapter(file, number)
+            if _tagged_text(earlier)[0] == text:
+                start_ns += earlier.duration_ns
+
+        named_ns = _if_valid(named)
+        if named_ns is not None and abs(named_ns - start_ns) > _NAME_AND_TAG_NS:
+            raise UsageError(
+                f"{file.name} begins at {format_time(start_ns)} by its metadata, but at "
+                f"{format_time(named_ns)} by its name; set the camera's time_zone under [node], "
+                f"use --start name, or {_USE_TABLE}"
+            )
+        dated.append(DatedFile(file, start_ns, "metadata"))
+    return dated
+
+
+def _lacks_chapter(file: VideoFile, number: int) -> UsageError:
+    return UsageError(
+        f"{file.name} is a later chapter of a recording whose chapter {number} is missing, so its "
+        f"time is unknown; add that file, or {_USE_TABLE}"
+    )
+
+
+def _in_a_row(files: Sequence[VideoFile], start_ns: int) -> list[DatedFile]:
+    """Places *files* end to end, unless their own evidence contradicts that."""
+    if wrapped := wrapped_counter([file.path for file in files]):
+        last, first = (file.name for path in wrapped for file in files if file.path == path)
+        raise UsageError(
+            f"the numbers may have begun again between {last} and {first}; list the files in the "
+            "order of their filming"
+        )
+
+    dated = [DatedFile(files[0], start_ns, "start")]
+    for earlier, later in pairwise(files):
+        before, after = chapter_of(earlier.path), chapter_of(later.path)
+        if before and after and after[:2] == before[:2] and after.number > before.number + 1:
+            raise _lacks_chapter(later, before.number + 1)
+        pause_ns = _pause_by_stamps(earlier, later)
+        if abs(pause_ns) > TOLERANCE_NS:
+            raise _not_in_a_row(earlier, later, pause_ns, "timestamps", "name or metadata")
+        dated.append(DatedFile(later, dated[-1].end_ns + pause_ns, "start"))
+
+    named_ns = [_if_valid(text) for text in _named_texts(files)]
+    for earlier, later, pause_ns in _pauses(files, named_ns):
+        if abs(pause_ns) >= _ROUNDING_NS:
+            raise _not_in_a_row(earlier, later, pause_ns, "names", "name")
+
+    # A tag often has the time of an export. It counts once the user has confirmed the first.
+    tagged_ns = _tagged_starts(files)
+    deviation_ns = _ZONE_STEP_NS // 2 if tagged_ns[0] is None else tagged_ns[0] - start_ns
+    if (deviation_ns + _NAME_AND_TAG_NS) % _ZONE_STEP_NS <= 2 * _NAME_AND_TAG_NS:
+        for earlier, later, pause_ns in _tagged_pauses(files):
+            raise _not_in_a_row(earlier, later, pause_ns, "metadata", "metadata")
+    return dated
+
+
+def _pause_by_stamps(earlier: VideoFile, later: VideoFile) -> int:
+    """Returns the time between two files if their timestamps go on, and otherwise 0."""
+    if earlier.first_stamp_ns is None or later.first_stamp_ns is None:
+        return 0
+    advance_ns = later.first_stamp_ns - earlier.first_stamp_ns
+    return advance_ns - earlier.duration_ns if advance_ns > earlier.duration_ns / 2 else 0
+
+
+def _pauses(
+    files: Sequence[VideoFile], starts_ns: Sequence[int | None]
+) -> list[tuple[VideoFile, VideoFile, int]]:
+    """Returns each two neighbours that have different starts, with the time between them."""
+    pauses = []
+    for (earlier, earlier_ns), (later, later_ns) in pairwise(zip(files, starts_ns, strict=True)):
+        if earlier_ns is not None and later_ns is not None and earlier_ns != later_ns:
+            pauses.append((earlier, later, later_ns - earlier_ns - earlier.duration_ns))
+    return pauses
+
+
+def _tagged_starts(files: Sequence[VideoFile]) -> list[int | None]:
+    """Files that share a tag, as chapters do, follow one another."""
+    starts_ns: list[int | None] = []
+    for index, file in enumerate(files):
+        text, delay_ns = _tagged_text(file)
+        time_ns = _if_valid(text)
+        if time_ns is not None and index and _tagged_text(files[index - 1])[0] == text:
+            starts_ns.append((starts_ns[-1] or 0) + files[index - 1].duration_ns)
+        else:
+            starts_ns.append(None if time_ns is None else time_ns - delay_ns)
+    return starts_ns
+
+
+def _tagged_pauses(files: Sequence[VideoFile]) -> list[tuple[VideoFile, VideoFile, int]]:
+    """Returns the neighbours that have a gap or the reverse order by their tags."""
+    pauses = []
+    for earlier, later, pause_ns in _pauses(files, _tagged_starts(files)):
+        if pause_ns > _NAME_AND_TAG_NS or pause_ns < -earlier.duration_ns:
+            pauses.append((earlier, later, pause_ns))
+    return pauses
+
+
+def doubts(dated: Sequence[DatedFile]) -> list[str]:
+    """Returns a warning if files were placed end to end although their tags have a gap."""
+    in_a_row = [one.file for one in dated if one.evidence == "start"]
+    pauses = _tagged_pauses(in_a_row)[:1]
+    return [str(_not_in_a_row(*pause, "metadata", "metadata")) for pause in pauses]
+
+
+def _not_in_a_row(
+    earlier: VideoFile, later: VideoFile, pause_ns: int, evidence: str, start: str
+) -> UsageError:
+    relation = "after" if pause_ns > 0 else "before"
+    return UsageError(
+        f"--start TIME places the files end to end, but by their {evidence}, {later.name} begins "
+        f"{format_seconds(abs(pause_ns) / SECOND)} {relation} the end of {earlier.name}; use "
+        f"--start {start}, or {_USE_TABLE}"
+    )
+
+
+def check_overlaps(dated: Sequence[DatedFile]) -> None:
+    """Raises UsageError if two of the ordered files overlap, and may not show the same video."""
+    earlier = dated[0]
+    for later in dated[1:]:
+        overlap_ns = earlier.end_ns - later.start_ns
+        if earlier.start_ns == later.start_ns or not _is_repetition(earlier, later, overlap_ns):
+            remedy = f"survey each camera by itself, leave one file out, or {_USE_TABLE}"
+            if earlier.file.has_assumed_rate:
+                remedy = "add the true rate to their paths, as in ?fps=30"
+            raise UsageError(
+                f"{later.file.name} begins at {format_time(later.start_ns)}, but "
+                f"{earlier.file.name} lasts from {format_time(earlier.start_ns)} until "
+                f"{format_time(earlier.end_ns)}; {remedy}"
+            )
+        earlier = max(earlier, later, key=lambda one: one.end_ns)
+
+
+def _is_repetition(earlier: DatedFile, later: DatedFile, overlap_ns: int) -> bool:
+    if overlap_ns <= TOLERANCE_NS:
+        return True
+    if earlier.file.has_assumed_rate:
+        return False
+    evidence = {earlier.evidence, later.evidence}
+    is_one_series = series_of(earlier.file.path) == series_of(later.file.path)
+    if evidence == {"table"} or (evidence == {"name"} and is_one_series):
+        return True
+    shortest_ns = min(earlier.file.duration_ns, later.file.duration_ns)
+    return overlap_ns <= _REPEATED_NS and 2 * overlap_ns < shortest_ns
+
+
+def _without_rounding(dated: Sequence[DatedFile]) -> list[DatedFile]:
+    """Joins the files that seem to have a gap or an overlap only because times are whole seconds.
+
+    Such errors never add up to a second over several files, unlike real gaps and overlaps.
+    """
+    pauses_ns = [later.start_ns - earlier.end_ns for earlier, later in pairwise(dated)]
+    joined = [dated[0]]
+    for index, later in enumerate(dated[1:]):
+        before, after = (
+            list(takewhile(lambda pause_ns: abs(pause_ns) < _ROUNDING_NS, side))
+            for side in (
+                reversed(pauses_ns[max(0, index - _ROUNDING_NEIGHBOURS) : index]),
+                pauses_ns[index : index + 1 + _ROUNDING_NEIGHBOURS],
+            )
+        )
+        sums_ns = list(accumulate([*reversed(before), *after], initial=0))
+        start_ns = later.start_ns
+        if after and max(sums_ns) - min(sums_ns) < SECOND and later.evidence != "start":
+            start_ns = min(max(joined[-1].end_ns, start_ns - SECOND), start_ns + SECOND)
+        joined.append(replace(later, start_ns=start_ns))
+    return joined
