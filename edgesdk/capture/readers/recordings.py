@@ -39,6 +39,7 @@ __all__ = [
     "RecordingReader",
     "file_of",
     "frame_of",
+    "frames_of",
     "is_small_frame",
     "read_selection",
 ]
@@ -58,6 +59,8 @@ NO_FILE_MS = HOUR_MS
 
 VIDEO_FOLDER = "video"
 """The name, beside a selection's file, of the camera's folder or of a link to it."""
+
+_ROWS_AT_ONCE = 4096
 
 
 def is_small_frame(row: np.void) -> bool:
@@ -98,6 +101,15 @@ class RecordedFrames:
         """
         frames = (frame_of(row, self._keyframes) for row in self._rows)
         return next(frame for frame in frames if frame["capture_mono_ns"] == mono_ns)
+
+
+def frames_of(rows: NDArray[np.void], keyframes: KeyframeClock) -> Iterator[dict[str, Any]]:
+    """Yields :func:`frame_of` for each of *rows*, several times faster."""
+    names = rows.dtype.names or ()
+    for start in range(0, len(rows), _ROWS_AT_ONCE):
+        for values in rows[start : start + _ROWS_AT_ONCE].tolist():
+            row: Any = dict(zip(names, values, strict=True))
+            yield frame_of(row, keyframes)
 
 
 def frame_of(row: np.void, keyframes: KeyframeClock | None = None) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 import time
+from functools import lru_cache
 from pathlib import Path
 
 import numpy as np
@@ -48,7 +49,12 @@ def unpadded_size(row: np.void, width: int, height: int) -> tuple[int, int]:
 
 def hour_folder(camera: Path, utc_ns: int) -> Path:
     """Returns the folder of *camera* for the hour of *utc_ns*."""
-    utc = time.gmtime(utc_ns // 1_000_000_000)
+    return _hour_folder(camera, utc_ns // (HOUR_MS * 1_000_000))
+
+
+@lru_cache(maxsize=64)  # a replay asks several times for each frame
+def _hour_folder(camera: Path, hour: int) -> Path:
+    utc = time.gmtime(hour * 3600)
     return camera / time.strftime("%Y-%m-%d", utc) / f"{utc.tm_hour:02}"
 
 

@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.capture import parse_source
-from edgesdk.capture.readers.recordings import VIDEO_FOLDER, frame_of, read_selection
+from edgesdk.capture.readers.recordings import VIDEO_FOLDER, frames_of, read_selection
 from edgesdk.config import CameraConfig, Config
 from edgesdk.core.sampling import KeyframeClock
 from edgesdk.errors import UsageError
@@ -347,12 +347,14 @@ def _examine_rows(
     }
     flags = _RowFlags(len(rows))
 
-    for number, row in enumerate(rows):
-        info = FrameInfo(**frame_of(row, keyframes))
+    for number, fields in enumerate(frames_of(rows, keyframes)):
+        info = FrameInfo(**fields)
         frame = info.incarnation, info.sequence
         gates.was_undecided = False
         gates.decided = False
         active, _ = graph.select(info, blank_view(graph, values, info), gates)  # type: ignore[arg-type]
+        if not (active.stages or gates.was_undecided or gates.decided):
+            continue  # as for most frames, which no sampler picks
 
         stored_stages = []
         unstored_stages = []
@@ -375,7 +377,9 @@ def _examine_rows(
             for stage in stored_stages
             if not stage.planned.exact
         )
-        row["decode"] = gates.was_undecided or reads_pixels or is_outdated or not all(may_be_empty)
+        rows["decode"][number] = (
+            gates.was_undecided or reads_pixels or is_outdated or not all(may_be_empty)
+        )
 
         flags.is_needed[number] = gates.was_undecided or bool(active.stages)
         flags.is_undecided[number] = gates.was_undecided

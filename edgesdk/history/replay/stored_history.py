@@ -57,6 +57,7 @@ class ReplayHistory(BlankHistory, Replay):
         self.keep = self._writer.keep if keeps_values else _keep_nothing
         self.keep_gate = self._writer.keep_gate if keeps_values else _keep_nothing
         self._cameras: dict[str, StoredCamera] = {}
+        self._last_asked = "", (0, 0), False
 
     def value(self, camera: str, operator: str, info: FrameInfo, count: int) -> StoredValue | None:
         """Returns the stored values of *operator* for the *count* images of a frame, or None."""
@@ -152,8 +153,14 @@ class ReplayHistory(BlankHistory, Replay):
         if rows is None:
             return False
         frame = info.incarnation, info.sequence
+        if self._last_asked[:2] == (camera, frame):  # each stage of a frame asks
+            return self._last_asked[2]
         index = bisect_left(rows, frame, key=_frame_id)
-        return index < len(rows) and _frame_id(rows[index]) == frame and not rows[index]["decode"]
+        is_blank = (
+            index < len(rows) and _frame_id(rows[index]) == frame and not rows[index]["decode"]
+        )
+        self._last_asked = camera, frame, is_blank
+        return is_blank
 
     def stored(self, camera: str) -> StoredCamera:
         """Returns the reader of *camera*, which is for one thread at a time."""

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from edgesdk.node.survey.timeline import TOLERANCE_NS, DatedFile
+from edgesdk.node.survey.video_file import VideoFile
 from edgesdk.support.time_units import HOUR, MILLISECOND
 
 
@@ -29,6 +30,16 @@ class Stretch(NamedTuple):
     @property
     def end_ns(self) -> int:
         return self.parts[-1].end_ns
+
+    @property
+    def first_file(self) -> VideoFile:
+        return self.parts[0].video.file
+
+    @property
+    def frame_bytes(self) -> int:
+        """Returns the size of a decoded frame, as I420."""
+        width, height = self.first_file.options.size
+        return width * height * 3 // 2
 
     @property
     def incarnation(self) -> int:

@@ -28,10 +28,11 @@ from edgesdk.history.replay.recount import StoredCounting, hours_in
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.hour_folders import HISTORY_VERSION
 from edgesdk.history.store.location import STUDY_FILE
-from edgesdk.node.survey.analysis import StretchJob, StretchPlayer, started_node
+from edgesdk.node.survey.analysis import StretchPlayer, started_node
 from edgesdk.node.survey.index import LinkTarget, copy_with_times, forget_values, write_index
 from edgesdk.node.survey.probe import digest_of, probe
 from edgesdk.node.survey.results import StretchResults, remove_others, replace_hour
+from edgesdk.node.survey.stretch_run import StretchFaults, StretchJob
 from edgesdk.node.survey.stretches import Stretch, stretches_of
 from edgesdk.node.survey.timeline import DatedFile, check_overlaps
 from edgesdk.node.survey.video_file import VideoFile
@@ -73,7 +74,7 @@ class StudyManifest(msgspec.Struct, kw_only=True):
     given_settings: str = ""
     files: list[DatedFile] = []
     counted: dict[int, list[str]] = {}
-    faults: dict[str, list[str]] = {}
+    faults: dict[str, StretchFaults] = {}
 
 
 class Study:
@@ -245,9 +246,9 @@ class Study:
     @property
     def faults(self) -> list[str]:
         """Returns why the stored results lack frames."""
-        return list(
-            dict.fromkeys(one for faults in self.manifest.faults.values() for one in faults)
-        )
+        faults = self.manifest.faults.values()
+        texts = (text for one in faults for text in (*one.failures, one.damage))
+        return list(dict.fromkeys(filter(None, texts)))
 
     def count(
         self,
@@ -267,8 +268,8 @@ class Study:
             name
             for name, one in stretches.items()
             if all(name in manifest.counted.get(hour_ns, ()) for hour_ns in one.hours)
-            and not any(" failed, " in fault for fault in manifest.faults.get(name, ()))
         }
+        counted -= {name for name, faults in manifest.faults.items() if faults.failures}
         work = self.folder / _WORK
         remove_others(work, stretches.keys() - counted)
         waiting = {
@@ -312,8 +313,8 @@ class Study:
             player.play(rests, "continuing the analysis", progress, cancel)
             player.play(jobs, "counting", progress, cancel)
 
-    def _finish(self, name: str, results: StretchResults, faults: list[str]) -> None:
-        if faults != self.manifest.faults.get(name, []):
+    def _finish(self, name: str, results: StretchResults, faults: StretchFaults) -> None:
+        if self.manifest.faults.pop(name, None) or any(faults):
             self.manifest.faults[name] = faults
             self._write_manifest()
         results.finish()
