@@ -5,10 +5,9 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
@@ -19,13 +18,10 @@ from edgesdk.cli.options import ConfigFile, Json, Params
 from edgesdk.errors import Cancelled, EdgeError, UsageError
 
 if TYPE_CHECKING:
-    from edgesdk.config import ApplicationConfig, Config
+    from edgesdk.config import Config
     from edgesdk.graph import Application
     from edgesdk.history.counts.report import CountReport
     from edgesdk.node.survey.study import Study
-
-_DEFAULT_APP = "edgesdk.programs:watch"
-_DEFAULT_CAMERA = "survey"
 
 
 def survey(
@@ -89,6 +85,7 @@ def survey(
       edgesdk survey card/ --start name --study junction --param 'classes=["car", "truck"]'
       edgesdk survey door.mp4 --start metadata --param 'lines.door=[[0.5, 0], [0.5, 1]]'
     """
+    from edgesdk.cli.survey_choice import SurveyChoice
     from edgesdk.cli.survey_timeline import print_timeline, print_timeline_summary
     from edgesdk.node.host.settings import parse_params
     from edgesdk.node.loop.private_node import private_folder
@@ -107,7 +104,7 @@ def survey(
             resources.enter_context(closing(study))
             if study.exists and not only_timeline:
                 study.lock()
-            choice = _Choice(study, config, camera, app, parse_params(param))
+            choice = SurveyChoice(study, config, camera, app, parse_params(param))
             _add_files(study, videos or [], start, is_quiet=as_json)
             if only_timeline:
                 print_timeline(study.manifest.files, as_csv=as_csv, as_json=as_json)
@@ -128,140 +125,6 @@ def survey(
                 f"{error.filename or study_folder or 'the temporary folder'}: {error.strerror}; "
                 f"check that folder and its disk, or {remedy}"
             ) from None
-
-
-class _Choice:
-    """Chooses the camera, the settings and the applications for *study*, from the command's options
-    and its own file. It makes their zone the local time. Methods raise EdgeError."""
-
-    def __init__(
-        self,
-        study: Study,
-        config: Path | None,
-        camera: str,
-        address: str | None,
-        params: Mapping[str, Any],
-    ) -> None:
-        from edgesdk.capture import parse_source
-        from edgesdk.cli.site_time import settings_in_site_time
-        from edgesdk.node.survey.settings import SETTINGS_FILE
-
-        self._study = study
-        self._address = address
-        self._params = params
-        self._file = study.folder / SETTINGS_FILE
-        has_own = self._file.exists()
-        if has_own and config is not None and config.resolve() == self._file.resolve():
-            config = None
-        self._is_given = bool(config or address or params) or not has_own
-        self._settings = settings_in_site_time(config or (self._file if has_own else None))
-        if config is None and self._is_given:
-            self._settings = msgspec.structs.replace(self._settings, apps={})
-
-        manifest = study.manifest
-        is_own_camera = config is None and camera in ("", manifest.camera) and study.exists
-        self._camera = manifest.camera if is_own_camera else _chosen_camera(self._settings, camera)
-        if study.exists and self._camera not in (manifest.camera, _DEFAULT_CAMERA):
-            raise UsageError(
-                f"{study.folder} is a study of the camera {manifest.camera}; give --study another "
-                f"folder for {self._camera}"
-            )
-        manifest.camera = manifest.camera or self._camera
-        if entry := self._settings.cameras.get(self._camera):
-            source = parse_source(entry.uri)
-            manifest.rotate, manifest.aspect = source.rotate, source.aspect
-
-    def _entries(self) -> dict[str, ApplicationConfig]:
-        """Returns the applications that the options give, by name."""
-        from edgesdk.config import ApplicationConfig
-        from edgesdk.history.replay.configured import applications_on
-        from edgesdk.runtime.loader import load_with_params
-
-        settings = self._settings
-        if self._address is None and settings.apps:
-            if self._params:
-                raise UsageError("--param needs --app; otherwise, set params under [apps.NAME]")
-            apps = applications_on(settings, self._camera, self._camera)
-            return {app.name: settings.apps[app.name] for app in apps if app.name in settings.apps}
-
-        address = self._address or _DEFAULT_APP
-        (app,) = load_with_params([address], self._params)
-        if ":" not in address:
-            address = f"{address}:{app.function.__name__}"
-        return {app.name: ApplicationConfig(app=address, params=dict(self._params))}
-
-    def for_report(self) -> tuple[Config, list[Application[Any]]]:
-        """Returns the settings, and the applications that have lines or zones."""
-        from edgesdk.history.replay.configured import applications_on
-        from edgesdk.runtime.loader import load_with_params
-
-        if self._address is None and self._settings.apps:
-            self._entries()
-            apps = applications_on(self._settings, self._camera, self._camera)
-        else:
-            (app,) = load_with_params([self._address or _DEFAULT_APP], self._params)
-            apps = [app.without_sinks()]
-            apps[0].cameras = (self._camera,)
-        apps = [app for app in apps if self._counts(app)]
-        if not apps:
-            raise UsageError(
-                f"there is no line or zone on the camera {self._camera!r}; draw one with --study "
-                f"FOLDER, name a file that has one with --config, or add --app {_DEFAULT_APP} "
-                "--param 'lines.NAME=[[0.5, 0], [0.5, 1]]'"
-            )
-        return self._settings, apps
-
-    def _counts(self, app: Application[Any], *, is_needed: bool = False) -> bool:
-        """Returns whether *app* has lines or zones. Refuses a configured one with ``close()``."""
-        from edgesdk.history.counts.node_counts import planned_counters
-        from edgesdk.history.replay.configured import recording_plan
-        from edgesdk.history.store.archive import Archive
-
-        camera = (app.cameras or (self._camera,))[0]
-        with TemporaryDirectory(prefix="edgesdk-") as no_history:
-            plan = recording_plan(self._settings, Archive(Path(no_history)), [app], camera)
-        has_counters = bool(planned_counters(plan))
-        has_close = any(one.custom and one.custom.declares_close for one in plan.operators)
-        if (has_counters or is_needed) and has_close and self._address is None:
-            raise UsageError(
-                f"an operator of {app.name} has close() and could overwrite its live files; if it "
-                "may run, name the application with --app"
-            )
-        return has_counters
-
-    def for_study(self) -> tuple[Config, list[Application[Any]]]:
-        """Returns the study's own settings and applications, which given ones may replace."""
-        from edgesdk.cli.site_time import settings_in_site_time
-        from edgesdk.config import parse_config
-        from edgesdk.config.time_zones import local_zone_name, machine_time_zone
-        from edgesdk.history.replay.configured import applications_on
-        from edgesdk.node.survey.settings import digest_of_text, replaces_file, settings_text
-
-        study = self._study
-        camera = study.manifest.camera
-        if self._is_given:
-            zone = self._settings.node.time_zone or local_zone_name() or machine_time_zone()
-            entries = self._entries()
-            if not entries:
-                raise UsageError(f"no application runs on {self._camera}; name one with --app")
-            text = settings_text(self._settings, entries, zone)
-            if replaces_file(text, self._file, study.manifest.given_settings):
-                new = parse_config(text, file=str(self._file), directory=study.folder, warns=False)
-                for app in applications_on(new, camera, camera):
-                    self._counts(app, is_needed=True)
-                study.write_settings(self._file, text, digest_of_text(text))
-        settings = settings_in_site_time(self._file)
-        if not settings.apps:
-            raise UsageError(f"{self._file} has no application; add one under [apps.NAME]")
-        return settings, applications_on(settings, camera, camera)
-
-
-def _chosen_camera(settings: Config, name: str) -> str:
-    cameras = list(settings.cameras)
-    if name in cameras or (not name and len(cameras) <= 1):
-        return name or next(iter(cameras), _DEFAULT_CAMERA)
-    problem = f"there is no camera {name!r}" if name else "choose a camera with --camera NAME"
-    raise UsageError(f"{problem}; configured cameras: {', '.join(cameras) or 'none'}")
 
 
 def _add_files(study: Study, videos: Sequence[str], start: str | None, *, is_quiet: bool) -> None:

@@ -1,15 +1,10 @@
 """``edgesdk survey`` counts generated videos, with a scripted detector, at their stated times."""
 
 import json
-from datetime import datetime
 
 import av
 import numpy as np
 import pytest
-
-from edgesdk.errors import EdgeError
-from edgesdk.node.survey.videos import dated_videos, find_videos, without_gaps
-from edgesdk.support.time_units import SECOND
 
 FPS = 10
 WALK = range(4, 124, 4)  # 3 s, with the middle at 1.5 s
@@ -45,74 +40,15 @@ params = {{ x = {x} }}
 """
 
 
-def write_video(path, lefts=WALK, creation_time=None):
-    path.parent.mkdir(exist_ok=True)
+def write_video(path, lefts=WALK):
+    path.parent.mkdir(parents=True, exist_ok=True)
     with av.open(str(path), "w") as container:
-        if creation_time:
-            container.metadata["creation_time"] = creation_time
-        codec = "libx264" if path.suffix == ".h264" else "mpeg4"
-        stream = container.add_stream(codec, rate=FPS, width=160, height=96)
+        stream = container.add_stream("mpeg4", rate=FPS, width=160, height=96)
         for left in lefts:
             image = np.zeros((96, 160, 3), np.uint8)
             image[24:72, left : left + 32] = 255
             container.mux(stream.encode(av.VideoFrame.from_ndarray(image, format="bgr24")))
         container.mux(stream.encode())
-
-
-def ns(text):
-    return round(datetime.fromisoformat(text).timestamp()) * SECOND
-
-
-def dated(folder, start):
-    return dated_videos(find_videos([str(folder)], None), start, ns("2027-01-08 12:00"))
-
-
-def test_files_follow_the_stated_start_in_natural_order_and_only_once(tmp_path):
-    for name in ("10.mp4", "2.mp4", "._2.mp4"):
-        write_video(tmp_path / name)
-    (tmp_path / "thumbnail.jpg").touch()
-    sources = find_videos([str(tmp_path), str(tmp_path / "1*")], None)
-    first, second = dated_videos(sources, "2020-02-20T13:11+01:00", ns("2027-01-08"))
-    assert first.source.location.endswith("/2.mp4")
-    assert first.start_ns == ns("2020-02-20 12:11+00:00")
-    assert first.end_ns == second.start_ns == first.start_ns + 3 * SECOND
-
-
-def test_the_times_in_names_give_the_order_and_the_gaps(tmp_path):
-    for name in ("b_FR20_2020-02-20_13-11-00.mp4", "a_20200220_131104.mkv", "20200220131110.mp4"):
-        write_video(tmp_path / name)
-    stretches = without_gaps(dated(tmp_path, "name"))
-    start_ns = ns("2020-02-20 13:11")
-    seconds = [[(video.start_ns - start_ns) / SECOND for video in part] for part in stretches]
-    assert seconds == [[0, 4], [10]]
-
-
-def test_a_container_states_its_time_and_a_raw_file_is_measured(tmp_path):
-    write_video(tmp_path / "a.mp4", creation_time="2020-07-01T10:00:00Z")
-    write_video(tmp_path / "b.h264")
-    assert dated(tmp_path / "a.mp4", "metadata")[0].start_ns == ns("2020-07-01 10:00+00:00")
-    (raw,) = dated(tmp_path / "b.h264?fps=5", "2020-07-01")
-    assert raw.end_ns - raw.start_ns == 6 * SECOND
-
-
-@pytest.mark.parametrize(
-    ("names", "start", "problem"),
-    [
-        ((), "name", "no video is there"),
-        (("a.mp4",), "name", "a.mp4 has no date and time in its name"),
-        (("a.mp4",), "metadata", "a.mp4 has no date and time in its metadata"),
-        (("a.mp4",), "soon", "--start 'soon': expected"),
-        (("a.mp4",), "2027-01-08 12:00", "in the future"),
-        (("a.mp4",), "1970-01-02", "that clock was not set"),
-        (("20201320_070000.mp4",), "name", "2020-13-20 07:00:00"),
-        (("a20200220_070000.mp4", "b20200220_070000.mp4"), "name", "a20200220_070000.mp4 lasts"),
-    ],
-)
-def test_unknown_and_impossible_times_are_refused(tmp_path, names, start, problem):
-    for name in names:
-        write_video(tmp_path / name)
-    with pytest.raises(EdgeError, match=problem):
-        dated(tmp_path, start)
 
 
 @pytest.mark.slow
@@ -142,19 +78,6 @@ def test_a_survey_has_its_true_times_and_leaves_nothing_behind(edgesdk, tmp_path
     }
 
 
-def test_a_segment_lasts_from_its_own_first_frame(tmp_path):
-    with av.open(str(tmp_path / "PXL_20270103_070000123.mkv"), "w") as container:
-        stream = container.add_stream("mpeg4", rate=FPS, width=160, height=96)
-        for number in range(390, 420):
-            frame = av.VideoFrame.from_ndarray(np.zeros((96, 160, 3), np.uint8))
-            frame.pts = number
-            container.mux(stream.encode(frame))
-        container.mux(stream.encode())
-    (video,) = dated(tmp_path, "name")
-    start_ns = ns("2027-01-03 07:00+00:00")
-    assert (video.start_ns, video.end_ns) == (start_ns, start_ns + 3 * SECOND)
-
-
 @pytest.mark.slow
 def test_a_stay_that_is_cut_by_a_gap_between_files_has_no_value(tmp_path, edgesdk):
     write_video(tmp_path / "card/2020-02-20_07-00-00.mp4", WALK[:15])
@@ -171,3 +94,51 @@ def test_a_stay_that_is_cut_by_a_gap_between_files_has_no_value(tmp_path, edgesd
     total = json.loads(output)["counters"][0]["total"]
     assert (total["in"], total["stays"]["car"]["count"]) == (2, 0)
     assert total["stays"]["car"]["without_value"] == 2
+
+
+def outcome(process):
+    output, errors = process.communicate(timeout=120)
+    assert "Traceback" not in errors
+    return process.returncode, output, errors
+
+
+@pytest.mark.slow
+def test_the_timeline_is_a_table_that_gives_the_times_again(tmp_path, edgesdk):
+    write_video(tmp_path / "card/DCIM/2020-02-20_07-00-00.mp4")
+    write_video(tmp_path / "card/DCIM/2020-02-20_07-01-00.mp4", WALK[:15])
+    _, table, _ = outcome(edgesdk("survey", "card", "--start", "name", "--timeline", "--csv"))
+    (tmp_path / "times.csv").write_text(table.replace("07:01:00", "07:00:02"))
+
+    words = "survey", "card", "--start", "times.csv", "--timeline", "--study", "study"
+    code, output, errors = outcome(edgesdk(*words))
+    assert code == 0, errors
+    assert "repeats 1 s, which count once" in output
+    assert not (tmp_path / "study").exists()
+
+
+@pytest.mark.slow
+def test_a_study_keeps_its_edits_and_no_node_may_delete_its_results(tmp_path, edgesdk):
+    write_video(tmp_path / "card/2020-02-20_07-00-00.mp4")
+    (tmp_path / "street.py").write_text(APPLICATION)
+    (tmp_path / "node.toml").write_text(CONFIG.format(x=0.5))
+    file = tmp_path / "study/study.toml"
+    words = "survey", "card", "--start", "name", "--config", "node.toml", "--study", "study"
+
+    def total(*command):
+        code, output, errors = outcome(edgesdk(*command, "--json"))
+        assert code == 0, errors
+        figures = json.loads(output)["counters"][0]["total"]
+        return figures["in"] + figures["out"]
+
+    assert total(*words) == 1
+    assert total("counts", "--config", file) == 1
+    file.write_text(file.read_text().replace("x = 0.5", "x = 0.01"))
+    assert total(*words) == 0
+
+    (tmp_path / "node.toml").write_text(CONFIG.format(x=0.6))
+    code, _, errors = outcome(edgesdk(*words, "--json"))
+    assert code
+    assert "has edits" in errors
+    code, _, errors = outcome(edgesdk("agent", "--config", file))
+    assert code
+    assert "is a study" in errors

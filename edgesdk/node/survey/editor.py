@@ -117,7 +117,9 @@ class StudyEditor:
 
         recount.join(_WAIT_S)
         warning = f"{self._state[0].upper()}{self._state[1:]}." if self._state else ""
-        return replace(self.settings(camera), warnings=[warning or "The study is counted again."])
+        return replace(
+            self.settings(camera), warnings=[warning or "The study has its new figures."]
+        )
 
     def _begin_recount(self, settings: Config, plan: ExecutionPlan) -> threading.Thread:
         self.close()

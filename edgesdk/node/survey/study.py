@@ -32,6 +32,7 @@ from edgesdk.node.survey.analysis import StretchPlayer, started_node
 from edgesdk.node.survey.index import LinkTarget, copy_with_times, forget_values, write_index
 from edgesdk.node.survey.probe import digest_of, probe
 from edgesdk.node.survey.results import StretchResults, remove_others, replace_hour
+from edgesdk.node.survey.settings import SETTINGS_FILE, digest_of_text
 from edgesdk.node.survey.stretch_run import StretchFaults, StretchJob
 from edgesdk.node.survey.stretches import Stretch, stretches_of
 from edgesdk.node.survey.timeline import DatedFile, check_overlaps
@@ -198,13 +199,13 @@ class Study:
                 copy_with_times(file, copy)
         write_index(self.archive, camera, stretches, self._target_of)
 
-    def write_settings(self, file: Path, text: str, digest: str) -> None:
-        """Replaces the settings in *file* by the *text* that the command line has given."""
+    def write_settings(self, text: str) -> None:
+        """Replaces its settings by the *text* that the command line has given."""
         self.lock()
         if not self.exists:  # the manifest marks the folder as a study
             self._write_manifest()
-        write_atomically(file, text.encode(), mode=0o600, durable=True)
-        self.manifest.given_settings = digest
+        write_atomically(self.folder / SETTINGS_FILE, text.encode(), mode=0o600, durable=True)
+        self.manifest.given_settings = digest_of_text(text)
 
     def _write_manifest(self) -> None:
         write_atomically(self.folder / STUDY_FILE, msgspec.json.encode(self.manifest), durable=True)

@@ -292,18 +292,27 @@ def _without_rounding(dated: Sequence[DatedFile]) -> list[DatedFile]:
     Such errors never add up to a second over several files, unlike real gaps and overlaps.
     """
     pauses_ns = [later.start_ns - earlier.end_ns for earlier, later in pairwise(dated)]
-    joined = [dated[0]]
+    runs = [[(dated[0], 0)]]  # of joined files, each with its correction
     for index, later in enumerate(dated[1:]):
-        before, after = (
-            list(takewhile(lambda pause_ns: abs(pause_ns) < _ROUNDING_NS, side))
-            for side in (
-                reversed(pauses_ns[max(0, index - _ROUNDING_NEIGHBOURS) : index]),
-                pauses_ns[index : index + 1 + _ROUNDING_NEIGHBOURS],
-            )
-        )
-        sums_ns = list(accumulate([*reversed(before), *after], initial=0))
-        start_ns = later.start_ns
-        if after and max(sums_ns) - min(sums_ns) < SECOND and later.evidence != "start":
-            start_ns = min(max(joined[-1].end_ns, start_ns - SECOND), start_ns + SECOND)
-        joined.append(replace(later, start_ns=start_ns))
+        if later.evidence != "start" and _is_rounding(pauses_ns, index):
+            correction_ns = runs[-1][-1][1] - pauses_ns[index]
+            runs[-1].append((later, min(max(correction_ns, -SECOND), SECOND)))  # clocks drift
+        else:
+            runs.append([(later, 0)])
+
+    joined = []
+    for run in runs:
+        least_ns = min(correction_ns for _, correction_ns in run)  # the seconds were rounded down
+        for one, correction_ns in run:
+            joined.append(replace(one, start_ns=one.start_ns + correction_ns - least_ns))
     return joined
+
+
+def _is_rounding(pauses_ns: Sequence[int], index: int) -> bool:
+    def is_small(pause_ns: int) -> bool:
+        return abs(pause_ns) < _ROUNDING_NS
+
+    before = takewhile(is_small, reversed(pauses_ns[max(0, index - _ROUNDING_NEIGHBOURS) : index]))
+    after = list(takewhile(is_small, pauses_ns[index : index + 1 + _ROUNDING_NEIGHBOURS]))
+    sums_ns = list(accumulate([*reversed(list(before)), *after], initial=0))
+    return bool(after) and max(sums_ns) - min(sums_ns) < SECOND
