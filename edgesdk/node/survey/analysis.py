@@ -42,9 +42,9 @@ _DISPATCHER_S = 60.0
 
 
 class StretchPlayer:
-    """Runs *plan* on *camera* of *archive*, whose model outputs it reuses, and *keeps_values*.
+    """Runs *plan* on its camera in *archive*, whose model outputs it reuses.
 
-    The *node* and the *folder* are from :func:`started_node`.
+    It stores new ones if it *keeps_values*. The *node* and the *folder* are from :func:`started_node`.
     *check_video* raises if a stretch's files cannot be read.
     """
 

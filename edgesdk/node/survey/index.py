@@ -22,7 +22,7 @@ from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.hour_files import clean_up_hour
 from edgesdk.history.store.values import VALUES_FILE, delete_values, stored_frames
 from edgesdk.node.survey.stretches import FilePart, Stretch
-from edgesdk.node.survey.video_file import FileFrames, VideoFile
+from edgesdk.node.survey.video_file import FileFrames, ProbedFile
 from edgesdk.support.files import write_atomically
 from edgesdk.support.time_units import HOUR, MICROSECOND, MILLISECOND, SECOND
 
@@ -40,7 +40,7 @@ class LinkTarget(NamedTuple):
 
 class _Segment(NamedTuple):
     hour_ns: int
-    file: VideoFile
+    file: ProbedFile
     rows: NDArray[np.void]
 
 
@@ -48,7 +48,7 @@ def write_index(
     archive: Archive,
     camera: str,
     stretches: Sequence[Stretch],
-    target_of: Callable[[VideoFile], LinkTarget],
+    target_of: Callable[[ProbedFile], LinkTarget],
 ) -> None:
     """Gives the hours of *camera* the frames of *stretches*, and no others. Raises OSError."""
     unused = {hour.folder for hour in archive.hours(camera)}
@@ -103,7 +103,7 @@ def _segment_length(rows: NDArray[np.void]) -> int:
 
 
 def _write_hour(
-    folder: Path, segments: Sequence[_Segment], target_of: Callable[[VideoFile], LinkTarget]
+    folder: Path, segments: Sequence[_Segment], target_of: Callable[[ProbedFile], LinkTarget]
 ) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     unused = {link for link in folder.glob("*.mp4") if link.is_symlink()}
@@ -151,7 +151,7 @@ def forget_values(camera: Path, parts: Sequence[FilePart]) -> None:
             delete_values(file, [one for one in frames if any(one[1] in span for span in spans)])
 
 
-def copy_with_times(file: VideoFile, copy: Path) -> None:
+def copy_with_times(file: ProbedFile, copy: Path) -> None:
     """Writes the packets of a *file* without usable timestamps to the MP4 file *copy*, at the times
     that its index has. Raises CaptureError and OSError."""
     file_us = file.frames.file_us.tolist()
@@ -189,7 +189,7 @@ def _frame_packets(video: Any) -> Iterator[Any]:
             yield packet
 
 
-def _display_positions(file: VideoFile, count: int) -> list[int]:
+def _display_positions(file: ProbedFile, count: int) -> list[int]:
     """Returns where each packet's frame is displayed. With B-frames, only a decoder knows that."""
     shown: list[int] = []
     with av.open(f"file:{file.path}") as video:

@@ -26,7 +26,7 @@ from edgesdk.errors import CaptureError, UsageError
 from edgesdk.node.loop.sources import is_video
 from edgesdk.node.survey.names import filming_order
 from edgesdk.node.survey.timeline import FRAME_TIME_TAG, TIME_TAGS
-from edgesdk.node.survey.video_file import FileFrames, VideoFile
+from edgesdk.node.survey.video_file import FileFrames, ProbedFile
 from edgesdk.support.time_units import MINUTE, SECOND
 
 _DAHUA_FORMAT = "dhav"
@@ -93,7 +93,7 @@ def digest_of(path: str) -> str:
     return ""
 
 
-def probe(source: Source) -> VideoFile:
+def probe(source: Source) -> ProbedFile:
     """Reads all packets of the file *source*, and decodes its first frame. Raises EdgeError."""
     with closing(FFmpegReader(source, qp=False)) as reader:
         frame = next(iter(reader), None)
@@ -137,7 +137,7 @@ def probe(source: Source) -> VideoFile:
     if missing_count > 0:
         notes.append(f"the file is damaged or truncated, and lacks {missing_count} frames")
     frames = FileFrames(times_ns - times_ns[0], file_us, is_key)
-    return VideoFile(
+    return ProbedFile(
         path=os.path.abspath(source.location),
         digest=digest_of(source.location),
         options=LinkOptions(frame.size, *source.geometry, fps=0.0 if finds_by_time else fps),

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from edgesdk.node.survey.timeline import TOLERANCE_NS, DatedFile
-from edgesdk.node.survey.video_file import VideoFile
+from edgesdk.node.survey.video_file import ProbedFile
 from edgesdk.support.time_units import HOUR, MILLISECOND
 
 
@@ -32,7 +32,7 @@ class Stretch(NamedTuple):
         return self.parts[-1].end_ns
 
     @property
-    def first_file(self) -> VideoFile:
+    def first_file(self) -> ProbedFile:
         return self.parts[0].video.file
 
     @property

@@ -36,7 +36,7 @@ from edgesdk.node.survey.settings import SETTINGS_FILE, digest_of_text
 from edgesdk.node.survey.stretch_run import StretchFaults, StretchJob
 from edgesdk.node.survey.stretches import Stretch, stretches_of
 from edgesdk.node.survey.timeline import DatedFile, check_overlaps
-from edgesdk.node.survey.video_file import VideoFile
+from edgesdk.node.survey.video_file import ProbedFile
 from edgesdk.runtime.models.choice import begin_choices
 from edgesdk.runtime.models.manager import Progress
 from edgesdk.support.durations import format_count
@@ -81,7 +81,7 @@ class StudyManifest(msgspec.Struct, kw_only=True):
 class Study:
     """Reads the study in *folder*, which need not exist, and writes nothing before :meth:`save`.
 
-    One that is not *kept* stores only what its report needs. One thread at a time may change it.
+    Unless it *is_kept*, it stores only what its report needs. One thread at a time may change it.
     Methods raise EdgeError and OSError.
     """
 
@@ -133,10 +133,10 @@ class Study:
             os.close(self._lock)
             self._lock = None
 
-    def read_files(self, sources: Sequence[Source], progress: Progress) -> list[VideoFile]:
+    def read_files(self, sources: Sequence[Source], progress: Progress) -> list[ProbedFile]:
         """Returns the files of *sources*, and reads only those that the study does not have."""
         known = {one.file.digest: one.file for one in self.manifest.files}
-        files: dict[str, VideoFile] = {}
+        files: dict[str, ProbedFile] = {}
         for number, source in enumerate(sources):
             progress("reading the times of the frames", number / len(sources))
             file = known.get(digest_of(source.location))
@@ -210,21 +210,21 @@ class Study:
     def _write_manifest(self) -> None:
         write_atomically(self.folder / STUDY_FILE, msgspec.json.encode(self.manifest), durable=True)
 
-    def _is_in_place(self, file: VideoFile) -> bool:
+    def _is_in_place(self, file: ProbedFile) -> bool:
         """Another card may have a file of the same name where this one was."""
         return self._digests.get(file.path) == file.digest
 
-    def _copy_of(self, file: VideoFile) -> Path | None:
+    def _copy_of(self, file: ProbedFile) -> Path | None:
         """Returns where the copy of *file* belongs, if the pages need one to find its frames."""
         needs_copy = self.is_kept and file.options.fps
         return self.folder / _COPIES / f"{file.digest}-{file.fps:g}.mp4" if needs_copy else None
 
-    def _target_of(self, file: VideoFile) -> LinkTarget:
+    def _target_of(self, file: ProbedFile) -> LinkTarget:
         if (copy := self._copy_of(file)) is not None:  # relative, so that the study can move
             return LinkTarget(f"../../../{_COPIES}/{copy.name}", replace(file.options, fps=0.0))
         return LinkTarget(file.path if self._is_in_place(file) else _MISSING, file.options)
 
-    def moved_note(self, files: Iterable[VideoFile]) -> str:
+    def moved_note(self, files: Iterable[ProbedFile]) -> str:
         """Returns a message if any of *files* is no longer at its path, and otherwise nothing."""
         moved: dict[str, None] = {}
         for file in files:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from edgesdk.errors import UsageError
 from edgesdk.node.survey.names import chapter_of, series_of, times_in_names, wrapped_counter
-from edgesdk.node.survey.video_file import VideoFile
+from edgesdk.node.survey.video_file import ProbedFile
 from edgesdk.support.durations import format_seconds, format_time, parse_time
 from edgesdk.support.time_units import DAY, MILLISECOND, MINUTE, SECOND
 
@@ -41,7 +41,7 @@ Evidence = Literal["name", "metadata", "table", "start"]
 class DatedFile(msgspec.Struct, frozen=True):
     """Holds a *file*, when its first frame was filmed, and the *evidence* for that."""
 
-    file: VideoFile
+    file: ProbedFile
     start_ns: int
     evidence: Evidence
 
@@ -51,7 +51,7 @@ class DatedFile(msgspec.Struct, frozen=True):
 
 
 def timeline(
-    files: Sequence[VideoFile], start: str | Mapping[str, str], now_ns: int
+    files: Sequence[ProbedFile], start: str | Mapping[str, str], now_ns: int
 ) -> list[DatedFile]:
     """Returns *files* in the order of their times. Raises UsageError if these are in doubt.
 
@@ -100,18 +100,18 @@ def _if_valid(text: str) -> int | None:
         return None
 
 
-def _lacks_time(file: VideoFile, place: str) -> UsageError:
+def _lacks_time(file: ProbedFile, place: str) -> UsageError:
     return UsageError(
         f"{file.name} has no date and time in its {place}; if the files have no gaps, give --start "
         f'the first one\'s time, such as "2027-01-03 07:00"; otherwise {_USE_TABLE}'
     )
 
 
-def _named_texts(files: Sequence[VideoFile]) -> list[str]:
+def _named_texts(files: Sequence[ProbedFile]) -> list[str]:
     return times_in_names([file.path for file in files])
 
 
-def _by_name(files: Sequence[VideoFile]) -> list[DatedFile]:
+def _by_name(files: Sequence[ProbedFile]) -> list[DatedFile]:
     dated = []
     for file, text in zip(files, _named_texts(files), strict=True):
         if not text:
@@ -120,14 +120,14 @@ def _by_name(files: Sequence[VideoFile]) -> list[DatedFile]:
     return dated
 
 
-def _tagged_text(file: VideoFile) -> tuple[str, int]:
+def _tagged_text(file: ProbedFile) -> tuple[str, int]:
     """Returns the time in the tags of *file* or nothing, and how long after its start that is."""
     if text := file.tags.get(FRAME_TIME_TAG) or file.tags.get(_APPLE_TAG):
         return text, 0
     return file.tags.get(_CREATION_TAG, ""), file.duration_ns if _ANDROID_TAG in file.tags else 0
 
 
-def _by_metadata(files: Sequence[VideoFile]) -> list[DatedFile]:
+def _by_metadata(files: Sequence[ProbedFile]) -> list[DatedFile]:
     dated: list[DatedFile] = []
     chapters = {chapter_of(file.path): file for file in files}
     for file, named in zip(files, _named_texts(files), strict=True):
@@ -157,14 +157,14 @@ def _by_metadata(files: Sequence[VideoFile]) -> list[DatedFile]:
     return dated
 
 
-def _lacks_chapter(file: VideoFile, number: int) -> UsageError:
+def _lacks_chapter(file: ProbedFile, number: int) -> UsageError:
     return UsageError(
         f"{file.name} is a later chapter of a recording whose chapter {number} is missing, so its "
         f"time is unknown; add that file, or {_USE_TABLE}"
     )
 
 
-def _in_a_row(files: Sequence[VideoFile], start_ns: int) -> list[DatedFile]:
+def _in_a_row(files: Sequence[ProbedFile], start_ns: int) -> list[DatedFile]:
     """Places *files* end to end, unless their own evidence contradicts that."""
     if wrapped := wrapped_counter([file.path for file in files]):
         last, first = (file.name for path in wrapped for file in files if file.path == path)
@@ -197,7 +197,7 @@ def _in_a_row(files: Sequence[VideoFile], start_ns: int) -> list[DatedFile]:
     return dated
 
 
-def _pause_by_stamps(earlier: VideoFile, later: VideoFile) -> int:
+def _pause_by_stamps(earlier: ProbedFile, later: ProbedFile) -> int:
     """Returns the time between two files if their timestamps go on, and otherwise 0."""
     if earlier.first_stamp_ns is None or later.first_stamp_ns is None:
         return 0
@@ -206,8 +206,8 @@ def _pause_by_stamps(earlier: VideoFile, later: VideoFile) -> int:
 
 
 def _pauses(
-    files: Sequence[VideoFile], starts_ns: Sequence[int | None]
-) -> list[tuple[VideoFile, VideoFile, int]]:
+    files: Sequence[ProbedFile], starts_ns: Sequence[int | None]
+) -> list[tuple[ProbedFile, ProbedFile, int]]:
     """Returns each two neighbours that have different starts, with the time between them."""
     pauses = []
     for (earlier, earlier_ns), (later, later_ns) in pairwise(zip(files, starts_ns, strict=True)):
@@ -216,7 +216,7 @@ def _pauses(
     return pauses
 
 
-def _tagged_starts(files: Sequence[VideoFile]) -> list[int | None]:
+def _tagged_starts(files: Sequence[ProbedFile]) -> list[int | None]:
     """Files that share a tag, as chapters do, follow one another."""
     starts_ns: list[int | None] = []
     for index, file in enumerate(files):
@@ -229,7 +229,7 @@ def _tagged_starts(files: Sequence[VideoFile]) -> list[int | None]:
     return starts_ns
 
 
-def _tagged_pauses(files: Sequence[VideoFile]) -> list[tuple[VideoFile, VideoFile, int]]:
+def _tagged_pauses(files: Sequence[ProbedFile]) -> list[tuple[ProbedFile, ProbedFile, int]]:
     """Returns the neighbours that have a gap or the reverse order by their tags."""
     pauses = []
     for earlier, later, pause_ns in _pauses(files, _tagged_starts(files)):
@@ -246,7 +246,7 @@ def doubts(dated: Sequence[DatedFile]) -> list[str]:
 
 
 def _not_in_a_row(
-    earlier: VideoFile, later: VideoFile, pause_ns: int, evidence: str, start: str
+    earlier: ProbedFile, later: ProbedFile, pause_ns: int, evidence: str, start: str
 ) -> UsageError:
     relation = "after" if pause_ns > 0 else "before"
     return UsageError(

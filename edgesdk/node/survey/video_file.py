@@ -25,7 +25,7 @@ class FileFrames(NamedTuple):
         return zlib.compress(np.diff(np.array(self, "<i8"), prepend=0).tobytes())
 
 
-class VideoFile(msgspec.Struct, frozen=True, kw_only=True):
+class ProbedFile(msgspec.Struct, frozen=True, kw_only=True):
     """Holds all that a survey needs to know of a file without opening it again.
 
     Attributes:

@@ -12,7 +12,7 @@ from edgesdk.node.survey.names import filming_order
 from edgesdk.node.survey.stretches import stretches_of
 from edgesdk.node.survey.time_table import read_time_table
 from edgesdk.node.survey.timeline import FRAME_TIME_TAG, doubts, timeline
-from edgesdk.node.survey.video_file import VideoFile
+from edgesdk.node.survey.video_file import ProbedFile
 from edgesdk.support.time_units import SECOND
 
 SEVEN = "2026-06-02T07:00:00+02:00"
@@ -32,7 +32,7 @@ def berlin():
 def video(name, seconds=10, *, created=None, stamp=0, tags=(), parts=None, **facts):
     """*created* is a time of UTC on that day."""
     tags = dict(tags, **({"creation_time": f"2026-06-02T{created}.000000Z"} if created else {}))
-    return VideoFile(
+    return ProbedFile(
         path=os.path.abspath(name),
         digest=name,
         options=LinkOptions((160, 96)),
