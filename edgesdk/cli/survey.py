@@ -50,6 +50,9 @@ def survey(
     only_timeline: Annotated[
         bool, Option("--timeline", help="Only show when each file was filmed.")
     ] = False,
+    removes: Annotated[
+        bool, Option("--remove", help="Take these files or folders out of the study.")
+    ] = False,
     config: ConfigFile = None,
     camera: Annotated[
         str, Option(metavar="NAME", help="Use the lines and zones of this configured camera.")
@@ -95,6 +98,8 @@ def survey(
         raise UsageError("--csv and --json exclude each other")
     if step not in (None, "quarter", "hour", "day"):
         raise UsageError(f"--by {step}: expected one of quarter, hour, day")
+    if removes and (start or not videos or study_folder is None):
+        raise UsageError("--remove needs the files to remove and --study FOLDER, but no --start")
     if web and study_folder is None:
         raise UsageError("--web needs --study FOLDER, since only a study has pages")
 
@@ -105,7 +110,10 @@ def survey(
             if study.exists and not only_timeline:
                 study.lock()
             choice = SurveyChoice(study, config, camera, app, parse_params(param))
-            _add_files(study, videos or [], start, is_quiet=as_json)
+            if removes:
+                study.remove(videos or [])
+            else:
+                _add_files(study, videos or [], start, is_quiet=as_json)
             if only_timeline:
                 print_timeline(study.manifest.files, as_csv=as_csv, as_json=as_json)
                 return

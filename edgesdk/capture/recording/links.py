@@ -5,6 +5,7 @@ Such a file may last for hours. Several links then point to it, each for about 2
 
 from __future__ import annotations
 
+import math
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,8 @@ import msgspec
 
 OPTIONS_SUFFIX = ".options"
 
-_LEAD_S = 30  # covers the key frame before a frame, also where a seek is only approximate
+_LEAD_S = 30  # covers the frames that a decoder needs before a keyframe of intra refresh
+_FORMATS_WITHOUT_INDEX = "mpegts", "mpeg"  # a seek in these lands on any frame
 
 
 class LinkOptions(msgspec.Struct, frozen=True):
@@ -38,10 +40,31 @@ def link_options(video: Path) -> LinkOptions | None:
 
 
 def seek_before(container: Any, stream: Any, file_us: int) -> None:
-    """Moves PyAV's *container* to some time before *file_us*, unless that is near its start."""
+    """Moves PyAV's *container* before the keyframe of *file_us*, unless that is near its start."""
     import av
 
-    lead_s = file_us / 1e6 - _LEAD_S
-    if stream.time_base and lead_s - (stream.start_time or 0) * stream.time_base > _LEAD_S:
-        with suppress(av.error.FFmpegError):  # it is then read from the start
-            container.seek(int(lead_s / stream.time_base), stream=stream)
+    if not stream.time_base:
+        return
+    start_s = (stream.start_time or 0) * stream.time_base
+    lead_s = _LEAD_S
+    with suppress(av.error.FFmpegError):  # it is then read from the start
+        while file_us / 1e6 - lead_s - start_s > _LEAD_S:
+            position = int((file_us / 1e6 - lead_s) / stream.time_base)
+            is_indexed = container.format.name not in _FORMATS_WITHOUT_INDEX
+            if is_indexed or _keyframe_s(container.name, position) <= file_us / 1e6:
+                container.seek(position, stream=stream)
+                return
+            lead_s *= 4
+
+
+def _keyframe_s(path: str, position: int) -> float:
+    """Returns the time of the first keyframe after a seek to *position*."""
+    import av
+
+    with av.open(path, options={"protocol_whitelist": "file"}) as container:
+        stream = container.streams.video[0]
+        container.seek(position, stream=stream)
+        for packet in container.demux(stream):
+            if packet.is_keyframe and packet.pts is not None and stream.time_base:
+                return float(packet.pts * stream.time_base)
+    return math.inf

@@ -187,8 +187,9 @@ def merge_counts(
         places += [place for place in answer.places if len(place.periods) == len(periods.steps)]
 
     now = datetime.fromtimestamp(now_s).astimezone()
+    zones = {datetime.fromtimestamp(start).astimezone().tzname() for start, _ in periods.steps}
     return CountReport(
-        time_zone=now.tzname() or "",
+        time_zone=(zones.pop() if len(zones) == 1 else now.tzname()) or "",
         today=now.date(),
         first=periods.first,
         last=periods.last,

@@ -44,8 +44,8 @@ _DISPATCHER_S = 60.0
 class StretchPlayer:
     """Runs *plan* on its camera in *archive*, whose model outputs it reuses.
 
-    It stores new ones if it *keeps_values*. The *node* and the *folder* are from :func:`started_node`.
-    *check_video* raises if a stretch's files cannot be read.
+    It stores new ones if it *keeps_values*. The *node* and the *folder* are from
+    :func:`started_node`. *check_video* raises if a stretch's files cannot be read.
     """
 
     def __init__(

@@ -10,9 +10,11 @@ from typing import NamedTuple
 from edgesdk.node.loop.sources import natural_order
 
 _DATE = r"(?<!\d)(20\d\d)[-_.]?(\d\d)[-_.]?(\d\d)"
+_EAST = r"\+(?:0\d|1[0-4])[-:]?(?:00|30|45)"
+_WEST = r"-(?:(?:0\d|1[0-2])[-:]?00|0[239][-:]?30)"
 _TIME_IN_NAME = re.compile(
     _DATE + r"[-_T ]?(\d\d)[-_.:]?(\d\d)[-_.:]?(\d\d)(?:\.?\d{3})?(?!\d)"
-    r"(?P<zone>Z(?![A-Za-z])|[+-](?:0\d|1[0-4])[-:]?(?:00|30|45)(?![-.:]?\d))?"
+    rf"(?P<zone>Z(?![A-Za-z])|(?:{_EAST}|{_WEST})(?![-.:]?\d))?"
 )
 # As in 2026-06-02/001/dav/07/07.00.10-07.00.20[M][0@0][0].dav
 _DAHUA_PATH = re.compile(_DATE + r"/(?:[^/]+/){0,3}(\d\d)\.(\d\d)\.(\d\d)-\d\d\.\d\d\.\d\d[^/]*$")
@@ -66,26 +68,38 @@ def wrapped_counter(paths: Sequence[str]) -> tuple[str, str] | None:
 
 
 def times_in_names(paths: Sequence[str]) -> list[str]:
-    """Returns the date and time in each of *paths* as text, which is empty if it has none."""
-    matches = [_TIME_IN_NAME.search(PurePath(path).name) for path in paths]
-    # Unless all names have an offset, "-0500" is the 500th file.
-    has_offsets = all(match["zone"] for match in matches if match)
-
+    """Returns the date and time in each of *paths* as text, which is empty if it has none. It
+    leaves out a :func:`doubtful_offset`."""
     texts = []
-    for path, match in zip(paths, matches, strict=True):
-        zone = (match and match["zone"]) or ""
-        if zone.startswith("-") and not has_offsets:
-            zone = ""
-        elif len(zone) > 1:
-            zone = f"{zone[:3]}:{zone[-2:]}"
-        elif PurePath(path).name.startswith("PXL_"):  # Pixel phones name their files in UTC
+    for path in paths:
+        match = _TIME_IN_NAME.search(PurePath(path).name)
+        zone = "" if match is None or _is_doubtful(match) else _zone_of(match)
+        if PurePath(path).name.startswith("PXL_"):  # Pixel phones name their files in UTC
             zone = "Z"
         found = match or _DAHUA_PATH.search(path)
         texts.append(found.expand(r"\1-\2-\3 \4:\5:\6") + zone if found else "")
     return texts
 
 
+def doubtful_offset(paths: Sequence[str]) -> str:
+    """Returns the end of a time such as ``070000-0800`` as an offset, if all *paths* have the same.
+    It may also be the file's number, or the time at which it ends."""
+    matches = (_TIME_IN_NAME.search(PurePath(path).name) for path in paths)
+    zones = {_zone_of(match) if match and _is_doubtful(match) else "" for match in matches}
+    return zones.pop() if len(zones) == 1 else ""
+
+
+def _is_doubtful(match: re.Match[str]) -> bool:
+    """A ``T`` before the time shows that the name follows ISO 8601."""
+    return _zone_of(match).startswith("-") and "T" not in match[0]
+
+
+def _zone_of(match: re.Match[str]) -> str:
+    zone = match["zone"] or ""
+    return f"{zone[:3]}:{zone[-2:]}" if len(zone) > 1 else zone
+
+
 def series_of(path: str) -> str:
-    """Returns *path* without times and counters, which is equal for the files of one camera."""
+    """Returns *path* without its times. Any other number in it may be that of a camera."""
     name = _TIME_IN_NAME.sub("", PurePath(path).stem)
-    return str(PurePath(path).with_name(re.sub(r"\d{3,}|\d\d(\.\d\d){2}", "", name) or "_"))
+    return str(PurePath(path).with_name(re.sub(r"\d\d(\.\d\d){2}", "", name) or "_"))

@@ -61,13 +61,20 @@ def find_videos(arguments: Sequence[str], camera: Source, study: Path) -> list[S
         if not paths:
             raise CaptureError(f"{source.redacted}: no video is there; expected files such as .mp4")
         for path in filming_order(paths):
+            if (shown := path.encode(errors="replace").decode()) != path:
+                raise UsageError(f"{shown}: the name is not UTF-8; rename the file or its folder")
             found[os.path.realpath(path)] = replace(source, location=path, redacted=path)
 
     by_path = {source.location: source for source in found.values()}
     # A shell lists the files of a wildcard in the order of the alphabet, which is not the user's.
-    if list(by_path) in (sorted(by_path), sorted(by_path, key=str.casefold)):
+    if any(list(by_path) == sorted(by_path, key=key) for key in (str, str.casefold, _letters_of)):
         return [by_path[path] for path in filming_order(list(by_path))]
     return list(by_path.values())
+
+
+def _letters_of(path: str) -> str:
+    """Returns what locales such as en_US sort by: they ignore case and punctuation."""
+    return "".join(filter(str.isalnum, path)).casefold()
 
 
 def _paths_at(location: str) -> list[str]:

@@ -166,14 +166,28 @@ class Study:
         by_digest: dict[str, list[DatedFile]] = {}
         for one in dated:
             by_digest.setdefault(one.file.digest, []).append(one)
+        times = {(one.file.path, one.start_ns) for one in dated}  # a copy may have been completed
         others = [
             old
             for old in self.manifest.files
-            if not any(_is_same(old, new) for new in by_digest.get(old.file.digest, ()))
+            if (old.file.path, old.start_ns) not in times
+            and not any(_is_same(old, new) for new in by_digest.get(old.file.digest, ()))
         ]
         files = sorted([*others, *dated], key=lambda one: one.start_ns)
         if others:
             check_overlaps(files)
+        self.manifest.files = files
+
+    def remove(self, paths: Sequence[str]) -> None:
+        """Takes out the files at *paths*, or in such folders. They need not exist any more."""
+        files = self.manifest.files
+        for path in map(os.path.abspath, paths):
+            others = [one for one in files if not Path(one.file.path).is_relative_to(path)]
+            if len(others) == len(files):
+                raise UsageError(f"the study has no video at {path}; --timeline lists its files")
+            files = others
+        if not files:
+            raise UsageError(f"the study would have no video left; delete {self.folder} instead")
         self.manifest.files = files
 
     def save(self, progress: Progress) -> None:
@@ -184,14 +198,20 @@ class Study:
         current = {one.identity_of(part) for one in stretches for part in one.parts}
         former = stretches_of(self._saved_files)
         outdated = [p for one in former for p in one.parts if one.identity_of(p) not in current]
+        files = [one.file for one in self.manifest.files]
+        self._digests = {file.path: digest_of(file.path) for file in files}
+        renewed = {part.video.file.digest for part in outdated}
+        if note := self.moved_note(file for file in files if file.digest in renewed):
+            raise CaptureError(
+                f"the study is unchanged, because this change needs a new analysis of files that "
+                f"it has, but {note}. Otherwise use a new study"
+            )
         forget_values(self.folder / camera, outdated)
         self._write_manifest()
         self._saved_files = self.manifest.files
 
         mark_folder(self.folder, HISTORY_VERSION, HistoryError)
         begin_choices(self.folder)
-        self._digests = {one.file.path: digest_of(one.file.path) for one in self.manifest.files}
-        files = [one.file for one in self.manifest.files]
         for number, file in enumerate(files):
             copy = self._copy_of(file)
             if copy is not None and not copy.exists() and self._is_in_place(file):
@@ -242,7 +262,10 @@ class Study:
 
     def _check_video(self, stretch: Stretch) -> None:
         if note := self.moved_note(part.video.file for part in stretch.parts):
-            raise CaptureError(f"the analysis needs the video, but {note}")
+            raise CaptureError(
+                f"the analysis needs the video, but {note}. If you have changed {SETTINGS_FILE}, "
+                "you can also undo that"
+            )
 
     @property
     def faults(self) -> list[str]:
@@ -367,8 +390,8 @@ class Study:
 def _is_same(old: DatedFile, new: DatedFile) -> bool:
     """Returns whether a file with the content of *old* is that one, perhaps moved or renamed."""
     before, after = Path(old.file.path), Path(new.file.path)
-    is_renamed = before.parent == after.parent and not before.exists()
-    return before.name == after.name or old.start_ns == new.start_ns or is_renamed
+    has_gone = digest_of(old.file.path) != old.file.digest
+    return before.name == after.name or old.start_ns == new.start_ns or has_gone
 
 
 def _name_of(stretch: Stretch, plan: ExecutionPlan) -> str:

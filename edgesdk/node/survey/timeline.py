@@ -13,7 +13,13 @@ import msgspec
 from msgspec.structs import replace
 
 from edgesdk.errors import UsageError
-from edgesdk.node.survey.names import chapter_of, series_of, times_in_names, wrapped_counter
+from edgesdk.node.survey.names import (
+    chapter_of,
+    doubtful_offset,
+    series_of,
+    times_in_names,
+    wrapped_counter,
+)
 from edgesdk.node.survey.video_file import ProbedFile
 from edgesdk.support.durations import format_seconds, format_time, parse_time
 from edgesdk.support.time_units import DAY, MILLISECOND, MINUTE, SECOND
@@ -60,7 +66,9 @@ def timeline(
     """
     if not isinstance(start, str):
         dated = [
-            DatedFile(file, _parsed(start[file.path], f"the table has {file.name} at"), "table")
+            DatedFile(
+                file, _parsed(start[file.path], f"the table has {file.name} at", remedy=""), "table"
+            )
             for file in files
         ]
     elif start == "name":
@@ -68,7 +76,7 @@ def timeline(
     elif start == "metadata":
         dated = _by_metadata(files)
     else:
-        dated = _in_a_row(files, _parsed(start, "--start", now_ns))
+        dated = _in_a_row(files, _parsed(start, "--start", now_ns, remedy=""))
 
     dated.sort(key=lambda one: one.start_ns)
     check_overlaps(dated)
@@ -81,11 +89,10 @@ def timeline(
     return _without_rounding(dated)
 
 
-def _parsed(text: str, subject: str, now_ns: int = 0) -> int:
+def _parsed(text: str, subject: str, now_ns: int = 0, remedy: str = f"; {_USE_TABLE}") -> int:
     try:
         time_ns = parse_time(text, now_ns)
     except ValueError as error:
-        remedy = "" if now_ns else f"; {_USE_TABLE}"
         raise UsageError(f"{subject} {text!r}: {error}{remedy}") from None
     if time_ns < _UNSET_CLOCK_NS:
         raise UsageError(f"{subject} {text!r}: that clock was not set; give --start the true time")
@@ -117,6 +124,13 @@ def _by_name(files: Sequence[ProbedFile]) -> list[DatedFile]:
         if not text:
             raise _lacks_time(file, "name, such as 20270103_070000")
         dated.append(DatedFile(file, _parsed(text, f"the name of {file.name} has"), "name"))
+
+    offset = doubtful_offset([file.path for file in files])
+    if offset and _if_valid(_named_texts(files)[0] + offset) != dated[0].start_ns:
+        raise UsageError(
+            f"the time in the name of {files[0].name} may have the offset {offset} from UTC; if "
+            f"so, set the camera's time_zone under [node]; otherwise {_USE_TABLE}"
+        )
     return dated
 
 
@@ -184,9 +198,18 @@ def _in_a_row(files: Sequence[ProbedFile], start_ns: int) -> list[DatedFile]:
         dated.append(DatedFile(later, dated[-1].end_ns + pause_ns, "start"))
 
     named_ns = [_if_valid(text) for text in _named_texts(files)]
-    for earlier, later, pause_ns in _pauses(files, named_ns):
-        if abs(pause_ns) >= _ROUNDING_NS:
-            raise _not_in_a_row(earlier, later, pause_ns, "names", "name")
+    named_pauses = _pauses(files, named_ns)
+    for earlier, later, pause_ns in named_pauses:
+        if abs(pause_ns) > TOLERANCE_NS:
+            is_clock_right = abs((named_ns[0] or 0) - start_ns) < _ZONE_STEP_NS
+            raise _not_in_a_row(earlier, later, pause_ns, "names", "name" if is_clock_right else "")
+    has_steps = any(abs(pause_ns) >= _ROUNDING_NS for _, _, pause_ns in named_pauses)
+    if has_steps and len(named_pauses) == len(files) - 1:  # as when a second is lost or repeated
+        times_ns = [time_ns for time_ns in named_ns if time_ns is not None]
+        return [
+            DatedFile(file, start_ns + time_ns - times_ns[0], "name")
+            for file, time_ns in zip(files, times_ns, strict=True)
+        ]
 
     # A tag often has the time of an export. It counts once the user has confirmed the first.
     tagged_ns = _tagged_starts(files)
@@ -249,10 +272,10 @@ def _not_in_a_row(
     earlier: ProbedFile, later: ProbedFile, pause_ns: int, evidence: str, start: str
 ) -> UsageError:
     relation = "after" if pause_ns > 0 else "before"
+    remedy = f"use --start {start}, or {_USE_TABLE}" if start else _USE_TABLE
     return UsageError(
         f"--start TIME places the files end to end, but by their {evidence}, {later.name} begins "
-        f"{format_seconds(abs(pause_ns) / SECOND)} {relation} the end of {earlier.name}; use "
-        f"--start {start}, or {_USE_TABLE}"
+        f"{format_seconds(abs(pause_ns) / SECOND)} {relation} the end of {earlier.name}; {remedy}"
     )
 
 

@@ -60,6 +60,8 @@ def test_listed_files_keep_their_order_but_a_shells_wildcard_does_not(tmp_path, 
 
     assert order("9.mp4", "2.mp4", "10.mp4") == ["9.mp4", "2.mp4", "10.mp4"]
     assert order("10.mp4", "2.mp4", "9.mp4") == order(".", "2*") == ["2.mp4", "9.mp4", "10.mp4"]
+    (tmp_path / "1.mp4").touch()
+    assert order("10.mp4", "1.mp4", "2.mp4") == ["1.mp4", "2.mp4", "10.mp4"]  # as en_US sorts
 
 
 def test_a_pause_in_a_file_is_a_gap_but_a_lower_rate_is_not(tmp_path, study):
@@ -73,6 +75,7 @@ def test_a_pause_in_a_file_is_a_gap_but_a_lower_rate_is_not(tmp_path, study):
 FORMATS = {
     "long.mp4": {},
     "long.ts": {},
+    "long_between_keyframes.ts": {"options": {"g": "1000", "sc_threshold": "0"}},
     "raw.h264": {},
     "b_frames.avi": {},
     "jpegs.avi": {"codec": "mjpeg"},
@@ -205,3 +208,30 @@ def test_a_folder_with_other_files_and_an_open_study_are_refused(tmp_path, study
     (study.folder / "study.json").write_text('{"schema": 2}')
     with pytest.raises(UsageError, match="format version 2"):
         Study(study.folder, is_kept=True)
+
+
+def test_a_card_that_needs_a_moved_one_is_refused_and_nothing_is_lost(tmp_path, study):
+    later = film(tmp_path / "first/20200220_070005.mp4", range(50, 150))
+    add(study, later)
+    count(study)
+    later.unlink()
+    add(study, film(tmp_path / "second/20200220_070000.mp4", range(50)))
+    with pytest.raises(CaptureError, match="the study is unchanged"):
+        count(study)
+
+    study.close()
+    with closing(Study(study.folder, is_kept=True)) as reopened:
+        move_line(reopened, 0.4)
+        assert crossings(count(reopened)) == (2, 0)
+
+
+def test_a_file_may_be_completed_renamed_and_removed(tmp_path, study):
+    file = film(tmp_path / "card/20200220_070000.mp4", range(50))
+    add(study, file, film(tmp_path / "other/20200220_090000.mp4", range(150)))
+    count(study)
+    add(study, film(file, range(100)))
+    assert crossings(count(study)) == (5, 0)
+    add(study, file.rename(tmp_path / "20200220_080000.mp4"))
+    assert crossings(count(study)) == (5, 0)
+    study.remove([str(tmp_path / "other")])
+    assert crossings(count(study)) == (2, 0)
