@@ -49,6 +49,7 @@ from edgesdk.support.records import Provenance
 from edgesdk.values import Detections
 
 _BACKLOG_DROP = Missing(End("dropped", "backlog"))
+_ABANDONED = Missing(End("dropped", "shutdown"))  # which is no sign of a low frame rate
 _REJECTED_STAGE = -1
 """The stage index under which the task of an unreadable frame holds its failure."""
 # Global, so that keys keep increasing when a new pipeline takes over a result stream.
@@ -241,12 +242,11 @@ class CameraPipeline:
     def abandon(self) -> None:
         """Drops all frames in flight (``shutdown``)."""
         self._settle_dropped_calls()
-        missing = Missing(End("dropped", "shutdown"))
         for task in list(self._tasks.values()):
             task.awaits_detail = False
             for stage in task.stages:
                 if not task.is_settled(stage.index):
-                    task.values[stage.index] = missing
+                    task.values[stage.index] = _ABANDONED
             self._advance(task)
 
     @property
@@ -634,7 +634,9 @@ class CameraPipeline:
         """Forgets a finished task, shows its frame to the observers, and releases its lease."""
         del self._tasks[task.key]
         for counter, rates in self._count_rates(task.stages):
-            rates.finish(counter, analysed=not isinstance(task.values.get(counter.index), Missing))
+            value = task.values.get(counter.index)
+            is_lost = isinstance(value, Missing) and value is not _ABANDONED
+            rates.finish(counter, analysed=not is_lost)
 
         try:
             if task.view is not None:
