@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from edgesdk.errors import HistoryError, UsageError
 from edgesdk.history.counts.copies import read_sharing
+from edgesdk.history.counts.line_versions import CameraLines, read_line_versions
 from edgesdk.history.counts.logs import TimeSpan
 from edgesdk.history.counts.silences import CounterName, read_silences
 from edgesdk.history.store.location import check_mounted, is_study
@@ -188,6 +189,13 @@ class CameraAccess:
             return {}
         camera = folder if self._node is None else self._camera_name(folder)
         return read_silences(state_directory(self._config.node), camera, period)
+
+    def line_versions(self) -> dict[str, CameraLines]:
+        """Returns the present and former lines by camera, as far as they are known."""
+        with suppress(UsageError):  # the node logs that the file has a newer format
+            if self._config is not None and not self.is_study:
+                return read_line_versions(state_directory(self._config.node)) or {}
+        return {}
 
     def recipients(self, folder: Path) -> list[tuple[str, str, int]]:
         """Returns name, host and port of the peers that may have the video in a camera's *folder*;

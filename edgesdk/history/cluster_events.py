@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 _HANDOVER_US = 3_000_000
 _MAX_NOTES_PER_NODE = 5
 _MAX_NOTE_LENGTH = 500
+_MAX_LIMIT = 1e12  # as that of a measured value
 
 
 def limits_of(query: Mapping[str, Any], speed_unit: SpeedUnit) -> dict[str, float]:
@@ -34,6 +35,8 @@ def limits_of(query: Mapping[str, Any], speed_unit: SpeedUnit) -> dict[str, floa
             limits[key] = parse_duration(text) / SECOND if unit == "s" else parse_speed(text)
         except ValueError as error:
             raise UsageError(f"{key.replace('_', ' ')} {typed[:100]!r}: {error}") from None
+        if limits[key] > _MAX_LIMIT:
+            raise UsageError(f"{key.replace('_', ' ')} {typed[:100]!r}: enter a smaller value")
     return limits
 
 

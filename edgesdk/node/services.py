@@ -151,9 +151,11 @@ class NodeServices(NodeHost):
         if member is not None and node.config.history is not None:
             services += self._create_count_services(member)
         if node.config.history is not None:
+            from edgesdk.history.counts.line_versions import LineVersionRecorder
             from edgesdk.history.video.recording_check import RecordingCheck
 
-            services.append(RecordingCheck(node))
+            state = state_directory(node.config.node)
+            services += [RecordingCheck(node), LineVersionRecorder(node, state)]
         services += [
             self._disks,
             self._outcomes,

@@ -12,7 +12,11 @@ from edgesdk.history.counts.logs import DIRECTIONS
 from edgesdk.history.events.summary import Column
 from edgesdk.support.speeds import METRES_PER_SECOND, SpeedUnit
 
-_SPEED_STARTS = {"km/h": range(0, 201, 5), "mph": range(0, 126, 5)}
+SPEED_STEP = 5
+_SPEED_STARTS = {"km/h": range(0, 201, SPEED_STEP), "mph": range(0, 126, SPEED_STEP)}
+# Walkers would fill one or two of those ranges. So a class whose median is below this speed, in the
+# report's unit, has ranges of 1 up to it.
+_SLOW_SPEED = 10
 _MAX_LISTED_VALUES = 30  # of one attribute and class; the rarer ones are added up
 _OTHER_VALUES = "(other)"
 _STAY_STARTS = (0, 5, 10, 20, 30, 45, 60, 120, 180, 300, 600, 900, 1800, 3600, 7200, 14_400)
@@ -169,6 +173,8 @@ def _distributions(
     if speed_unit is not None:
         values = values * (METRES_PER_SECOND["km/h"] / METRES_PER_SECOND[speed_unit])
         starts = _SPEED_STARTS[speed_unit]
+        if 2 * counts[values[bins] < _SLOW_SPEED].sum() > counts.sum():
+            starts = sorted({*range(_SLOW_SPEED), *starts})
 
     range_of_bin = np.searchsorted(starts, values.round(1), "right") - 1
     table = _table(steps, range_of_bin[bins], counts, (step_count, range_of_bin[-1] + 1))

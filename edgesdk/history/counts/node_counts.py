@@ -12,12 +12,14 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 import msgspec
 import numpy as np
 from msgspec import Meta
+from msgspec.structs import replace
 
 from edgesdk.errors import EdgeError
 from edgesdk.graph.operators import total_fields
 from edgesdk.history.counts.copies import CounterId
 from edgesdk.history.counts.days import DayCounts, count_day, read_days, save_day, source_of
 from edgesdk.history.counts.histograms import Histograms, added, without_attributes
+from edgesdk.history.counts.line_versions import LineChange, changes_of
 from edgesdk.history.counts.logs import (
     DIRECTIONS,
     LONGEST_PAUSE_US,
@@ -111,6 +113,7 @@ class NodeCounter(PeriodFigures, frozen=True, kw_only=True):
         set_up_us: When it began to count, if that was on the camera's first day and the periods
             include that day. Otherwise 0.
         is_among_apps: Another application has counted on the camera at the same time.
+        changes: When a line's directions or speeds got another meaning.
     """
 
     camera: _Text
@@ -128,6 +131,7 @@ class NodeCounter(PeriodFigures, frozen=True, kw_only=True):
     is_among_apps: bool = False
     former_names: tuple[_Text, ...] = ()
     set_up_us: _Number = 0
+    changes: list[LineChange] = []
 
 
 class NodeCounts(msgspec.Struct, frozen=True):
@@ -190,6 +194,7 @@ class CountReader:
             if request.camera not in ("", folder, shared.camera):
                 del titles[folder]
         catching_up = self._access.catching_up(_CATCH_UP_S)
+        line_versions = self._access.line_versions()
 
         folders = {camera: self._day_folders(camera, periods_us) for camera in titles}
         cached = read_days([folder for days in folders.values() for folder in days.values()])
@@ -227,10 +232,12 @@ class CountReader:
             )
             outputs = planned.get(shared.camera, {})
             set_up_us = self._set_up_times(camera, days)
-            for node_counter in node_counters(counter, days, outputs, source, silences, periods_us):
-                if request.name in ("", node_counter.name):
-                    since_us = set_up_us.get((node_counter.app, node_counter.name), 0)
-                    counters.append(msgspec.structs.replace(node_counter, set_up_us=since_us))
+            lines = line_versions.get(shared.camera, {})
+            for one in node_counters(counter, days, outputs, source, silences, periods_us):
+                if request.name in ("", one.name):
+                    since_us = set_up_us.get((one.app, one.name), 0)
+                    changes = changes_of(lines.get(f"{one.app}.{one.name}", ()))
+                    counters.append(replace(one, set_up_us=since_us, changes=changes))
         if not request.knows_events:
             counters = [_for_earlier_release(one) for one in counters if one.kind != "events"]
         return NodeCounts(counters, is_complete, list(dict.fromkeys(notes))[:5])
@@ -330,10 +337,10 @@ def _has_simultaneous_apps(day: DayCounts) -> bool:
 def _for_earlier_release(counter: NodeCounter) -> NodeCounter:
     def plain(figures: _Figures) -> _Figures:
         values = figures.values and without_attributes(figures.values)
-        return msgspec.structs.replace(figures, values=values)
+        return replace(figures, values=values)
 
     origins = {source: one and plain(one) for source, one in counter.origins.items()}
-    return msgspec.structs.replace(plain(counter), origins=origins)
+    return replace(plain(counter), origins=origins)
 
 
 def _first_hours(camera_folder: str) -> Iterator[tuple[int, str]]:

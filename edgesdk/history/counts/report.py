@@ -23,7 +23,13 @@ from edgesdk.history.counts.distributions import (
 from edgesdk.history.counts.logs import DIRECTIONS, SECOND_US, TOLERATED_GAP_S, CountMark
 from edgesdk.history.counts.node_counts import NodeCounter, NodeCounts, overlaps
 from edgesdk.history.counts.origins import TIME_COLUMNS, HeldCounter, MergedCounter, merged_counters
-from edgesdk.history.counts.periods import CountQuery, ReportPeriods, ReportStep, with_offset
+from edgesdk.history.counts.periods import (
+    CountQuery,
+    ReportPeriods,
+    ReportStep,
+    UnixPeriod,
+    with_offset,
+)
 from edgesdk.history.events.summary import Column, CounterKind
 from edgesdk.history.places.report import PlaceReport
 from edgesdk.support.speeds import SpeedUnit
@@ -138,6 +144,7 @@ def merge_counts(
     elapsed_us = np.minimum(np.array(requested), int(now_s)) * SECOND_US
 
     counters = []
+    notes = []
     is_complete = all(answer.complete for answer in answers.values())
     for camera, merged in _merged_answers(answers, len(requested)):
         # Only a node that has all copies can tell which objects were counted twice.
@@ -177,10 +184,11 @@ def merge_counts(
                 is_among_apps=any(part.is_among_apps for part in merged.parts),
             )
         )
+        notes += _change_notes(counters[-1], merged, (periods.steps[0][0], periods.steps[-1][1]))
     counters.sort(key=lambda one: (one.camera, one.node, one.app, one.name, one.kind))
     _distinguish(counters)
 
-    notes = []
+    notes = list(dict.fromkeys(notes))  # the lines of a camera share its ground
     places = []
     for node, answer in answers.items():
         notes += [f"{node}: {note}" for note in answer.notes[:5]]
@@ -202,6 +210,23 @@ def merge_counts(
         places=sorted(places, key=lambda place: (place.name, place.node)),
         speed_unit=speed_unit,
     )
+
+
+def _change_notes(counter: CounterReport, merged: MergedCounter, period: UnixPeriod) -> list[str]:
+    """Returns a note for each time in *period* from which a line's figures mean something else."""
+    notes = []
+    # Each node of a shared camera notes the same edits, unless it was off.
+    for time_s, change in max((part.changes for part in merged.parts), key=len):
+        if period[0] < time_s < period[1]:
+            moment = f"{datetime.fromtimestamp(time_s):%Y-%m-%d %H:%M}"
+            notes.append(
+                f"{counter.title}: the line {counter.name} was reversed at {moment}, so its "
+                "earlier counts have in and out the other way round"
+                if change == "reversed"
+                else f"{counter.title}: the ground was changed at {moment}, so earlier speeds are "
+                "those of the former ground"
+            )
+    return notes
 
 
 def with_only_place(report: CountReport, name: str) -> CountReport:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from edgesdk.history.counts.distributions import Distribution
+from edgesdk.history.counts.distributions import SPEED_STEP, Distribution
 from edgesdk.history.counts.logs import DIRECTIONS
 from edgesdk.history.places.report import places_csv
 from edgesdk.support.web.spreadsheet import csv_chunks
@@ -75,7 +76,9 @@ def _value_columns(report: CountReport) -> list[str]:
     stays = [values for total in totals for values in (total.stays or {}).values()]
     for name, unit, distributions in (("speed", report.speed_unit, speeds), ("stay", "s", stays)):
         if distributions:
-            widest = max(distributions, key=lambda values: len(values.histogram))
+            widest = max(
+                distributions, key=lambda values: [start for start, _ in values.histogram[-1:]]
+            )
             columns += _distribution_cells(name, unit, widest)
 
     attributes = {
@@ -122,6 +125,8 @@ def _distribution_cells(name: str, unit: str, distribution: Distribution) -> _Ce
         f"{name} median ({unit})": distribution.median,
         f"{name} 85th percentile ({unit})": distribution.p85,
     }
+    step = SPEED_STEP if name == "speed" else 1  # slow and fast classes share these columns
+    ranges: Counter[str] = Counter()
     for start, count in distribution.histogram:
-        cells[f"{name} from {start} {unit}"] = count
-    return cells
+        ranges[f"{name} from {start - start % step} {unit}"] += count
+    return {**cells, **ranges}

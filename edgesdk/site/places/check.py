@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from edgesdk.errors import EdgeError
+from edgesdk.history.counts.line_versions import is_reversed
 from edgesdk.history.counts.node_counts import planned_counters
 from edgesdk.history.operation_body import converted
 from edgesdk.history.places.logs import OWN_NODE, PlaceCounter, counters_of
@@ -63,7 +64,8 @@ def edit_warnings(
     saved: WatchSettings,
     wanted: Mapping[str, Sequence[PlaceCounter]],
 ) -> list[str]:
-    """Returns a warning for each line or zone that a place uses, and that an edit has removed.
+    """Returns a warning for each line or zone that a place uses, and that an edit has removed
+    or reversed.
 
     *edited* is a camera of the node *own_name*, or ``NAME@NODE``. *before* has the parameters of
     its ``watch`` before they were *saved*. *wanted* has the counters that peers' places use.
@@ -82,9 +84,17 @@ def edit_warnings(
     for user, its_counters in users.items():
         for counter in its_counters:
             key = "lines" if counter.kind == "line" else "zones"
-            for name in before.get(key, {}).keys() - saved.params.get(key, {}).keys():
-                if counter.camera == camera and is_named(counter, saved.app, name):
+            shapes = saved.params.get(key, {})
+            for name, points in before.get(key, {}).items():
+                if counter.camera != camera or not is_named(counter, saved.app, name):
+                    continue
+                if name not in shapes:
                     warnings.append(f"{user} still names {name!r}.")
+                elif key == "lines" and is_reversed(points, shapes[name]):
+                    warnings.append(
+                        f"{user} has the door {name!r}, whose entries and exits are now swapped. "
+                        "Check that this is right, and set the place's occupancy on Counts."
+                    )
     return list(dict.fromkeys(warnings))
 
 
