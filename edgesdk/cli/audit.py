@@ -267,6 +267,11 @@ def _print_report(report: AuditReport, links: list[str]) -> None:
     _print_share("of the counts were true crossings", report.correct)
     for start_ms, end_ms in report.not_analysed:
         print(f"Not analysed, and not judged: {_time_text(start_ms)} to {_time_text(end_ms)}")
+    if report.not_analysed:
+        lines = ", ".join(report.not_analysed_lines)
+        print(
+            f"That concerns {lines}. For a line that was drawn or renamed later, add --recompute."
+        )
 
     for mistake, link in zip(report.mistakes, links, strict=True):
         subject = " ".join(filter(None, [mistake.label, mistake.direction, "at", mistake.line]))
@@ -276,7 +281,7 @@ def _print_report(report: AuditReport, links: list[str]) -> None:
 
 def _print_share(meaning: str, share: AuditShare | None) -> None:
     if share is not None:
-        value, low, high = (f"{100 * part:.0f}" for part in astuple(share))
+        value, low, high = (int(100 * part + 0.5) for part in astuple(share))  # as the page rounds
         print(
             f"{value} % {meaning}. With this many, the share lies between {low} and {high} % "
             "(95 % confidence)."

@@ -101,6 +101,12 @@ def local_zone_name() -> str:
     return ""
 
 
+def zone_for_browsers() -> str:
+    """Returns the name of the local zone or, if it has none, its present offset as ``+01:00``."""
+    zone = local_zone_name() or machine_time_zone()
+    return datetime.now().astimezone().isoformat()[-6:] if rule_of(zone) == zone else zone
+
+
 def machine_time_zone() -> str:
     """Returns the zone of ``TZ`` or ``/etc/localtime``, by its name if it has one."""
     own = _own_variable()

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from edgesdk.capture.recording.files import hour_folder
 from edgesdk.errors import HistoryError, UsageError
 from edgesdk.graph.plan import ExecutionPlan
+from edgesdk.history.counts.line_versions import CameraLines, placed_at
 from edgesdk.history.events.summary import Box
 from edgesdk.history.operation_body import MissQuery
 from edgesdk.history.replay.diagnosis import Finding, explain
@@ -44,14 +45,21 @@ _FRAME_FACTS = ("incarnation", "sequence", "width", "height")  # in both the ind
 
 
 class FrameDetails:
-    """Reads frames of *archive*; *plan* returns what the node runs now. Thread-safe.
+    """Reads frames of *archive*. *plan* returns what the node runs now, and *line_versions* its
+    present and former lines by camera. Thread-safe.
 
     *utc_ns* selects the nearest recorded frame: within a second for :meth:`thumbnail`, and
     otherwise at any distance. :meth:`overlay` covers a period instead.
     """
 
-    def __init__(self, archive: Archive, plan: Callable[[], ExecutionPlan | None]) -> None:
+    def __init__(
+        self,
+        archive: Archive,
+        plan: Callable[[], ExecutionPlan | None],
+        line_versions: Callable[[], dict[str, CameraLines]] = dict,
+    ) -> None:
         self._archive = archive
+        self._line_versions = line_versions
         self._plan = plan
         self._decoders = threading.Semaphore(_CONCURRENT_DECODERS)
 
@@ -110,12 +118,16 @@ class FrameDetails:
                 frame_ns = frame.info.capture_utc_ns
                 facts = {name: getattr(frame.info, name) for name in _FRAME_FACTS}
 
+        lines = _lines(plan, camera) if plan is not None and has_applications else {}
+        versions = self._line_versions().get(camera, {})
         return {
             "utc_ns": str(frame_ns),  # a browser's numbers are exact up to 2^53
             **facts,
             "operators": operators or self._stored_outputs(camera, frame_ns),
             "verdicts": self._annotations(camera, frame_ns),
-            "lines": _lines(plan, camera) if plan is not None and has_applications else {},
+            "lines": lines,
+            "lines_since_ms": {name: 1000 * placed_at(versions.get(name, ())) for name in lines},
+            "classes": _classes(plan, camera) if plan is not None and has_applications else [],
             "note": note,
             "explainable": has_applications and not note,
         }
@@ -272,6 +284,12 @@ def _lines(plan: ExecutionPlan, camera: str) -> dict[str, Any]:
             if plan.operators[index].counts == "line":
                 lines[f"{app}.{name}"] = plan.operators[index].params["line"]
     return lines
+
+
+def _classes(plan: ExecutionPlan, camera: str) -> list[str]:
+    """Returns the classes that the operators on *camera* name."""
+    operators = (operator for operator in plan.operators if operator.camera == camera)
+    return sorted({name for one in operators for name in one.params.get("classes") or ()})
 
 
 def _operators(plan: ExecutionPlan, frame: EvaluatedFrame) -> list[dict[str, Any]]:

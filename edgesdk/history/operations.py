@@ -62,7 +62,7 @@ class HistoryOperations:
         self._access = access
         self._index = EventIndex(archive, access.may_save_cache)
         self._counts = CountReader(archive, self._index, access, plan)
-        self._frames = FrameDetails(archive, plan)
+        self._frames = FrameDetails(archive, plan, access.line_versions)
         self._marks = MarkOperations(archive, self._index, access, plan, node)
         self._store: ClipStore | None = None
         self._lock = threading.Lock()

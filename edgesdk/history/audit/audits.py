@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from edgesdk.config.time_zones import zone_for_browsers
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.history.audit.comparison import AuditReport, LineName, compare
 from edgesdk.history.audit.tally import CrossingTally, TallyStore
@@ -94,4 +95,4 @@ def _readable_tallies(store: TallyStore) -> dict[str, Any]:
             tallies[tally_id] = store.read(tally_id)
         except EdgeError as error:  # noqa: PERF203
             notes.append(str(error))
-    return {"tallies": tallies, "notes": notes}
+    return {"tallies": tallies, "notes": notes, "time_zone": zone_for_browsers()}

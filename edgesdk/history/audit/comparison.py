@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Literal
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from typing import Literal, NamedTuple
 
 import msgspec
+import numpy as np
 
 from edgesdk.errors import UsageError
-from edgesdk.history.audit.matching import CONFIRMING_FRAMES, SLACK_S, matched_pairs
+from edgesdk.history.audit.matching import CONFIRMING_FRAMES, SLACK_S
+from edgesdk.history.audit.pairing import Approach, Window, pairs_of, shifts_of
 from edgesdk.history.audit.tally import CrossingTally, TrueCrossing
 from edgesdk.history.counts.logs import (
     DIRECTIONS,
@@ -24,9 +26,9 @@ _MAX_EXPLAINED = 50  # misses; each takes a short recount
 _Z_95 = 1.96
 _MIN_GAP_MS = 2000  # a shorter time without analysis is not listed
 _NEAR_MS = 5000  # the counts that a miss could be mistaken for
-_SHIFTS_MS = range(-8000, 8001, 500)  # of the time at which objects reach a line that was moved
-_MIN_GAIN = 2  # of pairs, for which a shift is accepted
-_MIN_GAIN_SHARE = 0.1
+_TALLY_SHIFTS_MS = -6000, 3000  # a slow key at four times the speed, and a clock that is behind
+_MOVED_SHIFTS_MS = -8000, 8000  # of the time at which objects reach a line that was moved
+_USUAL_DELAY_S = 0.4  # of a key at the normal speed, which needs no mention
 _SECOND_MS = 1000
 _MS_US = 1000
 
@@ -76,12 +78,15 @@ class AuditReport(msgspec.Struct, kw_only=True):
     """Compares the *watched* periods of *camera*, of which some may have been *not_analysed*.
 
     *counted* is the share of the true crossings that were matched, and *correct* that of the
-    counts. Each is None without any.
+    counts. Each is None without any. *delay_seconds* is the median time by which the matched
+    crossings were tallied late. *not_analysed_lines* names the lines that have such periods.
     """
 
     camera: str
     watched: list[TimeSpan]
     not_analysed: list[TimeSpan] = []
+    not_analysed_lines: list[str] = []
+    delay_seconds: float | None = None
     rows: list[AuditRow] = []
     counted: AuditShare | None = None
     correct: AuditShare | None = None
@@ -111,6 +116,7 @@ def compare(
         own_names = [name for name in names if lines[name] == line]
         watched = united_spans(span for name in own_names for span in tally.watched_on(name))
         judge.add_line(line, true, logs.get(line) or CounterLog("line", [], [], []), watched)
+    judge.judge_all()
 
     report = judge.report
     report.mistakes.sort(key=lambda mistake: (mistake.kind == NOT_ANALYSED, mistake.at_ms))
@@ -137,6 +143,16 @@ def _line_named(name: str, lines: Iterable[LineName]) -> LineName:
     return matches[0] if matches else ("", name)  # nothing was analysed
 
 
+class _Direction(NamedTuple):
+    """Holds the *approach* of one *line* in one *direction*, with its periods."""
+
+    line: LineName
+    direction: str
+    approach: Approach
+    analysed: list[TimeSpan]
+    watched: list[TimeSpan]
+
+
 class _Judge:
     """Adds the figures and the mistakes of each line to its *report*."""
 
@@ -147,52 +163,88 @@ class _Judge:
         self._explain = explain
         self._explained = 0
         self._may_have_moved = may_have_moved
-        self._delay_ms = round(_SECOND_MS * CONFIRMING_FRAMES / fps)
-        self._late_ms = _SECOND_MS * SLACK_S + self._delay_ms
+        self._directions: list[_Direction] = []
+        self._confirming_ms = round(_SECOND_MS * CONFIRMING_FRAMES / fps)
+        late_ms = _SECOND_MS * SLACK_S + self._confirming_ms
+        self._noted_from_s = _USUAL_DELAY_S
         if all(crossing.at_ms % _SECOND_MS == 0 for crossing in tally.crossings):
-            self._late_ms += _SECOND_MS  # a clock shows the second that has begun
+            late_ms += _SECOND_MS  # a clock shows the second that has begun
+            self._noted_from_s += 0.5
+        self._window = Window(_SECOND_MS * SLACK_S, late_ms)
 
     def add_line(
         self, line: LineName, true: Sequence[TrueCrossing], log: CounterLog, watched: list[TimeSpan]
     ) -> None:
-        delay_ms = self._delay_ms
-        analysed = [(a // _MS_US - delay_ms, b // _MS_US + delay_ms) for a, b in log.analysed]
+        margin_ms = self._confirming_ms
+        analysed = [(a // _MS_US - margin_ms, b // _MS_US + margin_ms) for a, b in log.analysed]
         gaps = spans_without(watched, analysed)
-        gaps = [(start, end) for start, end in gaps if end - start >= _MIN_GAP_MS]
-        self.report.not_analysed = united_spans([*self.report.not_analysed, *gaps])
+        if gaps := [(start, end) for start, end in gaps if end - start >= _MIN_GAP_MS]:
+            self.report.not_analysed = united_spans([*self.report.not_analysed, *gaps])
+            self.report.not_analysed_lines.append(line[1])
         for direction in DIRECTIONS:
             counts = [(us // _MS_US, label) for us, label, way in log.counted if way == direction]
-            own = [crossing for crossing in true if crossing.direction == direction]
-            self._add_direction(line, AuditRow(line[1], direction), own, counts, analysed, watched)
-
-    def _add_direction(
-        self,
-        line: LineName,
-        row: AuditRow,
-        true: Sequence[TrueCrossing],
-        counts: Sequence[tuple[int, str]],
-        analysed: Sequence[TimeSpan],
-        watched: Sequence[TimeSpan],
-    ) -> None:
-        """Fills in and adds *row*. *counts* are times and classes."""
-        counted_ms = [at_ms for at_ms, _ in counts]
-        shift_ms, pairs = self._match([crossing.at_ms for crossing in true], counted_ms)
-        if shift_ms:
-            self.report.notes.append(
-                f"objects going {row.direction} reach the line {row.line} about "
-                f"{abs(shift_ms) / _SECOND_MS:g} s {'later' if shift_ms > 0 else 'earlier'} than "
-                "in the tally, which was allowed for"
+            own = [(one.at_ms, one.label) for one in true if one.direction == direction]
+            self._directions.append(
+                _Direction(line, direction, Approach(own, counts), analysed, watched)
             )
 
-        for index, (at_ms, _, _, label) in enumerate(true):
+    def judge_all(self) -> None:
+        """Judges the added lines. They share the tally's delay, unless they may have moved."""
+        notes = self.report.notes
+        if self._may_have_moved:
+            for one in self._directions:
+                delay_s = self._judge_together([one], _MOVED_SHIFTS_MS) or 0
+                if abs(delay_s) > self._noted_from_s:
+                    notes.append(
+                        f"objects going {one.direction} reach the line {one.line[1]} about "
+                        f"{abs(delay_s):g} s {'later' if delay_s < 0 else 'earlier'} than in the "
+                        "tally, which was allowed for"
+                    )
+            return
+
+        self.report.delay_seconds = self._judge_together(self._directions, _TALLY_SHIFTS_MS)
+        if abs(delay_s := self.report.delay_seconds or 0) > self._noted_from_s:
+            notes.append(
+                f"the tally runs about {abs(delay_s):g} s of video "
+                f"{'late' if delay_s > 0 else 'early'}, which was allowed for"
+            )
+
+    def _judge_together(
+        self, directions: Sequence[_Direction], limits_ms: tuple[int, int]
+    ) -> float | None:
+        """Returns the median seconds by which the matched crossings are later than their counts
+        suggest; None with fewer than two."""
+        delays_s = []
+        all_shifts_ms = shifts_of([one.approach for one in directions], self._window, limits_ms)
+        for one, shifts_ms in zip(directions, all_shifts_ms, strict=True):
+            true, counted = one.approach
+            pairs = pairs_of(one.approach, shifts_ms, self._window)
+            row = AuditRow(one.line[1], one.direction, matched=len(pairs))
+            for index, count_index in pairs.items():
+                (at_ms, label), (counted_ms, counted_label) = true[index], counted[count_index]
+                row.other_class += label.casefold() not in ("", counted_label.casefold())
+                delays_s.append((at_ms + self._window.middle_ms - counted_ms) / _SECOND_MS)
+            self._add_misses(one, row, shifts_ms, pairs)
+            shift_ms = round(np.median(shifts_ms or [0]))
+            is_shifted = abs(shift_ms) > self._noted_from_s * _SECOND_MS
+            self._add_extras(one, row, shift_ms if is_shifted else 0, set(pairs.values()))
+            self.report.rows.append(row)
+        return round(float(np.median(delays_s)), 1) if len(delays_s) > 1 else None
+
+    def _add_misses(
+        self, one: _Direction, row: AuditRow, shifts_ms: Sequence[int], pairs: Container[int]
+    ) -> None:
+        counted_ms = [at_ms for at_ms, _ in one.approach.counted]
+        for index, (at_ms, label) in enumerate(one.approach.true):
             if index in pairs:
-                row.matched += 1
-                row.other_class += label.casefold() not in ("", counts[pairs[index]][1].casefold())
                 continue
             reason = NOT_ANALYSED
-            if _is_within(at_ms + shift_ms, analysed):
-                reason = self._reason(line, row.direction, at_ms + shift_ms, counted_ms)
+            crossed_ms = at_ms + shifts_ms[index]
+            if _is_within(crossed_ms, one.analysed):
+                reason = self._reason(one.line, row.direction, crossed_ms, counted_ms)
             mistake = AuditMistake("missed", at_ms, row.line, row.direction, label, reason)
+            if not self._may_have_moved:
+                mistake.at_ms = crossed_ms  # where its video shows it
             if reason == NOT_ANALYSED:
                 mistake.kind, mistake.reason = "not analysed", ""
             row.missed += mistake.kind == "missed"
@@ -200,30 +252,17 @@ class _Judge:
             self.report.mistakes.append(mistake)
         row.true = row.matched + row.missed
 
-        matched_counts = set(pairs.values())
-        for index, (at_ms, label) in enumerate(counts):
-            seen_ms = at_ms - shift_ms - self._delay_ms
-            if index not in matched_counts and _is_within(seen_ms, watched):
+    def _add_extras(
+        self, one: _Direction, row: AuditRow, shift_ms: int, matched: Container[int]
+    ) -> None:
+        for index, (at_ms, label) in enumerate(one.approach.counted):
+            crossed_ms = at_ms - self._confirming_ms
+            # A late tally can have it only if both the crossing and its key were in watched time.
+            was_seen = self._may_have_moved or _is_within(crossed_ms, one.watched)
+            if index not in matched and was_seen and _is_within(crossed_ms - shift_ms, one.watched):
                 row.extra += 1
                 mistake = AuditMistake("extra", at_ms, row.line, row.direction, label)
                 self.report.mistakes.append(mistake)
-        self.report.rows.append(row)
-
-    def _match(self, true_ms: list[int], counted_ms: list[int]) -> tuple[int, dict[int, int]]:
-        """Returns by how much the counts are later than the crossings, and the pairs."""
-
-        def pairs_at(shift_ms: int) -> dict[int, int]:
-            shifted_ms = [at_ms + shift_ms for at_ms in true_ms]
-            return matched_pairs(shifted_ms, counted_ms, _SECOND_MS * SLACK_S, self._late_ms)
-
-        pairs = pairs_at(0)
-        if self._may_have_moved:
-            shift_ms = max(sorted(_SHIFTS_MS, key=abs), key=lambda shift: len(pairs_at(shift)))
-            shifted = pairs_at(shift_ms)
-            # In dense traffic, some shift gains a pair by chance.
-            if len(shifted) - len(pairs) >= max(_MIN_GAIN, _MIN_GAIN_SHARE * len(true_ms)):
-                return shift_ms, shifted
-        return 0, pairs
 
     def _reason(self, line: LineName, direction: str, at_ms: int, counted_ms: list[int]) -> str:
         self._explained += 1

@@ -114,7 +114,7 @@ class TallyStore:
             if stored == saved:  # the response to that save was lost
                 return saved
             if stored is not None and stored.revision != tally.revision:
-                raise UsageError("this tally was changed in another window; reload the page")
+                raise UsageError("this tally was changed in another window")
             if stored is None and len(self.ids()) >= _MAX_TALLIES:
                 raise UsageError(f"the node has {_MAX_TALLIES} tallies; delete some")
             try:

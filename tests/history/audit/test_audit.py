@@ -72,7 +72,7 @@ def test_only_watched_and_analysed_time_is_judged():
     assert (report.counted.low, report.counted.high) == pytest.approx(interval, abs=0.001)
 
 
-@pytest.mark.parametrize(("later_s", "may_have_moved", "matched"), [(4, True, 4), (4, False, 0)])
+@pytest.mark.parametrize(("later_s", "may_have_moved", "matched"), [(6, True, 4), (6, False, 0)])
 def test_a_recount_allows_for_the_way_to_a_moved_line(later_s, may_have_moved, matched):
     times_s = 10, 21, 35, 50
     crossings = [TrueCrossing(at_s * 1000, "gate", "in") for at_s in times_s]

@@ -1,7 +1,7 @@
 // Shows how the node's counts compare with a tally.
 
 import { element } from "/common.js";
-import { address, localTime } from "/recordings.js";
+import { address } from "/recordings.js";
 
 /** @typedef {{share: number, low: number, high: number}} Share */
 /**
@@ -11,11 +11,13 @@ import { address, localTime } from "/recordings.js";
  * @property {Share | null} counted
  * @property {Share | null} correct
  * @property {[number, number][]} not_analysed
+ * @property {string[]} not_analysed_lines
  * @property {{kind: string, at_ms: number, line: string, direction: string, label: string, reason: string}[]} mistakes
  * @property {string[]} notes
  */
 
 const COLUMNS = { line: "Line", direction: "Direction", true: "True", matched: "Matched", missed: "Missed", extra: "Extra", not_analysed: "Not analysed", other_class: "Other class" };
+export const RECOUNT_HINT = "To judge a line by video from before it was drawn, download the tally, and run edgesdk counts --compare FILE --recompute.";
 const LEAD_MS = 3000; // a link's video begins this long before the crossing
 /** @type {Record<string, string>} */
 const TONES = { missed: "bad", extra: "warn" };
@@ -45,19 +47,21 @@ function shareText(share, what) {
  * Returns the elements of a report on a camera of a node.
  * @param {AuditReport} report
  * @param {string} node
+ * @param {import("/node_time.js").NodeTime} time
  */
-export function reportElements(report, node) {
+export function reportElements(report, node, time) {
   const texts = [
     shareText(report.counted, "of the true crossings were counted"),
     shareText(report.correct, "of the counts were true crossings"),
-    ...report.not_analysed.map(([from, to]) => `Not analysed, and not judged: ${localTime(from)} to ${localTime(to)}.`),
-    ...report.notes,
+    ...report.not_analysed.map(([from, to]) => `Not analysed, and not judged: ${time.text(from)} to ${time.text(to)}.`),
+    report.not_analysed.length ? `That concerns ${report.not_analysed_lines.join(", ")}. ${RECOUNT_HINT}` : "",
+    ...report.notes.map((note) => `${note[0].toUpperCase()}${note.slice(1)}.`),
   ];
   const mistakes = element("ul", "steps");
   for (const { kind, at_ms: at, line, direction, label, reason } of report.mistakes) {
     const href = address("/past", { node, camera: report.camera, at: at - LEAD_MS });
     const text = element("span");
-    text.append(Object.assign(element("a", "", `${localTime(at)}: ${label} ${direction} at ${line}`), { href, target: "_blank" }), reason && ` – ${reason}`);
+    text.append(Object.assign(element("a", "", `${time.text(at)}: ${label} ${direction} at ${line}`), { href, target: "_blank" }), reason && ` – ${reason}`);
     mistakes.appendChild(element("li")).append(element("span", `pill ${TONES[kind] ?? ""}`, kind), text);
   }
   return [tableOf(report.rows), ...texts.filter(Boolean).map((text) => element("p", "", text)), mistakes];

@@ -26,7 +26,8 @@ def tally_routes(history: HistoryView) -> list[Route]:
 
     @reporting
     async def tallies(request: Request) -> Response:
-        """Returns the ``tallies`` that this node keeps, by id. ``notes`` names unreadable ones."""
+        """Returns the ``tallies`` that this node keeps, by id, and its ``time_zone``. ``notes``
+        names unreadable ones."""
         return json_response(await run(request, "list"))
 
     @reporting
