@@ -174,6 +174,30 @@ def test_counts_and_events_show_speeds_origins_and_stays(tabs, shop):
     assert download.value.path().read_text().splitlines()[1].endswith(",bay,,,130.0,bay: 130.0,,,")
 
 
+def test_counts_have_a_row_per_period_in_the_chosen_hours(tabs, shop):
+    tabs.allow("400")
+    store_road(shop.history / "avenue", START // SECOND)
+    start = datetime.fromtimestamp(START // SECOND)
+    page = tabs.open("phone")
+    page.goto(f"{shop.url}/counts?camera=avenue")
+    page.locator("[name=step]").select_option("quarter")
+    page.get_by_label("To", exact=True).fill(str(start.date()))
+    expect(page.locator("#periods tbody tr").nth(80)).to_be_attached()
+    page.locator("[name=start]").select_option(f"{start:%H}:00")
+    page.locator("[name=end]").select_option(f"{start:%H}:45")
+    expect(page.locator("#periods tbody tr")).to_have_count(3)
+
+    titles = page.locator("#periods thead th").all_inner_texts()
+    totals = dict(zip(titles, page.locator("#periods tfoot tr > *").all_inner_texts(), strict=True))
+    assert totals["<west> \N{RIGHTWARDS ARROW} east"] == "4"
+    expect(page.get_by_role("link", name="Audit")).to_have_attribute("href", "/audit?camera=avenue")
+    assert_fits(page)
+
+    events = tabs.open()
+    events.goto(f"{shop.url}/events?longer_than=99999999999h")
+    expect(events.locator("#notes")).to_contain_text("enter a smaller value")
+
+
 def test_counts_and_events_show_own_events_and_attributes_as_text(tabs, shop, tmp_path):
     store_results(shop.history / "lane", results_of_road(tmp_path), START)
     page = tabs.open("phone")

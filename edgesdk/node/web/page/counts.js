@@ -7,10 +7,11 @@ import { svg } from "/chart.js";
 import { element, showNavigation } from "/common.js";
 import { drawCounts, forgetChoices } from "/counts_chart.js";
 import { showHeat } from "/counts_heat.js";
+import { showPeriods } from "/counts_periods.js";
 import { countText, drawPlace, figure, showPlaces } from "/counts_places.js";
 import { showTable } from "/counts_table.js";
 import { valuesText, valueTables } from "/counts_values.js";
-import { checkBeforeDownload, isInvalidRequest, pollJson } from "/recordings.js";
+import { address, checkBeforeDownload, isInvalidRequest, pollJson } from "/recordings.js";
 import { Poller } from "/shared/polling.js";
 import { keepingPlace } from "/shared/user_work.js";
 
@@ -62,7 +63,10 @@ const WEEK_MS = 7 * DAY_MS;
 const MAX_DAYS = 1900;
 const MAX_MISSING_SHARE = 0.05; // of a period that is compared, so that a restart does not exclude a day
 const COUNTED = { line: "in", zone: "entered", events: "reported" };
-const FIELD_NAMES = ["from", "to", "step", "camera", "app"];
+const FIELD_NAMES = ["from", "start", "to", "end", "step", "camera", "app"];
+/** @type {Record<string, number>} */
+const MAX_DAYS_BY_STEP = { quarter: 14, hour: 62, day: MAX_DAYS };
+const [DAY_START, DAY_END] = ["00:00", "24:00"];
 
 const byId = (/** @type {string} */ id) => /** @type {HTMLElement} */ (document.getElementById(id));
 const form = /** @type {HTMLFormElement} */ (byId("range"));
@@ -84,6 +88,7 @@ const poller = new Poller(refresh);
 const isStudy = () => document.body.classList.contains("study");
 const dateOf = (/** @type {string} */ time) => new Date(time.slice(0, 10));
 const clockOf = (/** @type {string} */ time) => time.slice(11, 16);
+const isWholeToday = (/** @type {Report} */ shown) => shown.from === shown.today && !["from", "to"].some((name) => clockOf(query.get(name) ?? ""));
 
 /** @param {number} seconds */
 function durationText(seconds) {
@@ -184,7 +189,7 @@ function totalsOf(counter, shown) {
   const totals = element("div", "outputs");
   /** @type {[Figures, string][]} */
   const groups = isStudy() ? [] : [[counter.today, "today"]];
-  if (shown.from !== shown.today || isStudy()) groups.push([counter.total, "this period"]);
+  if (!isWholeToday(shown) || isStudy()) groups.push([counter.total, "this period"]);
   for (const [figures, caption] of groups) {
     totals.append(figure(countText(figures.in), `${COUNTED[counter.kind]} ${caption}`));
     if (counter.kind === "line") totals.append(figure(countText(figures.out), `out ${caption}`));
@@ -208,7 +213,7 @@ function cardOf(counter, shown, axis) {
   const beginning = since && ` Counted since ${longDayFormat.format(dateOf(since))}, ${clockOf(since)}.`;
   const comparison = (/** @type {Figures} */ figures, /** @type {Figures} */ earlier) =>
     `${figuresText(counter, figures)}. A week earlier: ${figuresText(counter, earlier)}.`;
-  const summary = `${shown.from === shown.today ? "Today" : "This period"}: ${comparison(counter.total, counter.previous_total)}${beginning}`;
+  const summary = `${isWholeToday(shown) ? "Today" : "This period"}: ${comparison(counter.total, counter.previous_total)}${beginning}`;
   const reading = element("p", "reading quiet", summary);
   const chart = svg("svg", { role: "img", tabindex: 0, "aria-label": summary });
 
@@ -233,7 +238,7 @@ function showCounters() {
   const axis = { labels, starts: shown.periods.map(([start]) => start) };
   for (const place of shown.places) {
     const names = labels.map((_, index) => periodText(shown, index));
-    drawPlace(place, { ...axis, names, isToday: shown.from === shown.today, query: nodeQuery() }, marksText);
+    drawPlace(place, { ...axis, names, isToday: isWholeToday(shown), query: nodeQuery() }, marksText);
   }
 
   const cards = shown.counters.map((counter) => cardOf(counter, shown, axis));
@@ -245,6 +250,11 @@ function showCounters() {
     values: [`${title}: ${name}${isAmongApps ? ` (${app})` : ""}`, total.in, kind === "line" ? total.out : null, node || "shared", marksText(total) || null],
     card: cards[index][0],
   })));
+  const rowNames = shown.periods.map(([start, end]) => {
+    const day = shown.from === shown.to && shown.step !== "day" ? "" : dayFormat.format(dateOf(start));
+    return shown.step === "day" ? day : `${day} ${clockOf(start)}–${clockOf(end)}`.trim();
+  });
+  showPeriods(shown.counters, rowNames, marksText);
 
   byId("key").hidden = cards.length === 0;
   byId("empty").hidden = cards.length + shown.places.length > 0 || !shown.complete;
@@ -286,15 +296,21 @@ function showFilters(shown) {
   offerCameras(shown.counters);
   offerApps(shown.counters);
   const selectedCamera = query.get("camera") ?? "";
+  byId("audit").setAttribute("href", address("/audit", { camera: selectedCamera }));
+  const start = clockOf(shown.periods[0][0]);
+  // Today's last period is the one that has begun, unless an end was asked for.
+  const isOpenEnded = shown.to === shown.today && (query.has("to") || !isStudy());
+  const lastEnd = isOpenEnded ? clockOf(query.get("to") ?? "") : clockOf(shown.periods[shown.periods.length - 1][1]);
+  const end = lastEnd && lastEnd !== DAY_START ? lastEnd : DAY_END;
   /** @type {Record<string, string>} */
-  const values = { from: shown.from, to: shown.to, step: shown.step, camera: selectedCamera, app: query.get("app") ?? "" };
+  const values = { from: shown.from, start, to: shown.to, end, step: shown.step, camera: selectedCamera, app: query.get("app") ?? "" };
   for (const name of FIELD_NAMES) {
     if (field(name) !== document.activeElement) field(name).value = values[name];
   }
 
   const dayCount = (dateOf(shown.to).getTime() - dateOf(shown.from).getTime()) / DAY_MS + 1;
   for (const button of dayButtons) {
-    const isShown = shown.to === shown.today && Number(button.getAttribute("data-days")) === dayCount;
+    const isShown = shown.to === shown.today && start === DAY_START && end === DAY_END && Number(button.getAttribute("data-days")) === dayCount;
     button.setAttribute("aria-pressed", String(isShown));
   }
 }
@@ -343,6 +359,7 @@ function dropReport() {
   byId("counters").replaceChildren();
   showPlaces([]);
   showTable([]);
+  showPeriods([], [], marksText);
   showNotes([]);
   for (const id of ["csv", "key", "empty"]) byId(id).hidden = true;
 }
@@ -358,7 +375,7 @@ function showReport(response) {
   showPlaces(response.places);
   showCounters();
   const [from, to] = [response.periods[0][0], response.periods[response.periods.length - 1][1]].map(Date.parse);
-  showHeat({ from, to, camera: query.get("camera") ?? "", text: [...new Set([response.from, response.to])].join(" to ") });
+  showHeat({ from, to, camera: query.get("camera") ?? "", text: [...new Set([query.get("from") ?? response.from, query.get("to") ?? response.to])].join(" to ").replaceAll("T", " ") });
   const pending = response.complete ? [] : ["Stored results are being read. The charts fill in gradually."];
   showNotes([...pending, ...absentNotes(response.absent), ...response.notes]);
   byId("counters").removeAttribute("aria-busy");
@@ -404,19 +421,28 @@ function change(values) {
 for (const button of dayButtons) {
   button.addEventListener("click", () => {
     const days = button.getAttribute("data-days") ?? "";
-    change({ days: days === "1" ? "" : days, from: "", to: "", step: "" });
+    const step = query.get("step") ?? "";
+    change({ days: days === "1" ? "" : days, from: "", to: "", step: Number(days) <= MAX_DAYS_BY_STEP[step] ? step : "" });
   });
 }
 form.addEventListener("change", (event) => {
   const { name, value, validity } = /** @type {HTMLInputElement} */ (event.target);
-  if (name !== "from" && name !== "to") {
+  if (!["from", "start", "to", "end"].includes(name)) {
     change({ [name]: value });
   } else if (validity.valid) { // not while a year is being typed
-    const [from, to] = [field("from"), field("to")];
+    const [from, start, to, end] = ["from", "start", "to", "end"].map(field);
     if (from.value && to.value && from.value > to.value) from.value = to.value = value;
-    change({ days: "", from: from.value, to: to.value, step: "" });
+    if (from.value === to.value && start.value >= end.value) {
+      if (name === "end") start.value = DAY_START;
+      else end.value = DAY_END;
+    }
+    const timeOf = (/** @type {string} */ day, /** @type {string} */ clock) => (!day || [DAY_START, DAY_END].includes(clock) ? day : `${day}T${clock}`);
+    change({ days: "", from: timeOf(from.value, start.value), to: timeOf(to.value, end.value) });
   }
 });
+const quarters = Array.from({ length: 97 }, (_, index) => `${String(Math.floor(index / 4)).padStart(2, "0")}:${String((index % 4) * 15).padStart(2, "0")}`);
+field("start").append(...quarters.slice(0, -1).map((clock) => new Option(clock)));
+field("end").append(...quarters.slice(1).map((clock) => new Option(clock, clock, clock === DAY_END, clock === DAY_END)));
 form.addEventListener("submit", (event) => event.preventDefault());
 addEventListener("resize", showCounters);
 
