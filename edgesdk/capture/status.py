@@ -117,6 +117,8 @@ class WorkerConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The directory for recordings, or empty to disable recording."""
     mount_note: str = ""
     """The file that names the disk of :attr:`record`, or empty to record on any."""
+    logins: str = ""
+    """The file through which the node's workers take turns at logging in, or empty."""
     copy: bool = False
     """Whether to record only. Encoded video then needs neither decoding nor a ring."""
     incarnations_before: int = 0

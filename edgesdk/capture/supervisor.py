@@ -26,6 +26,7 @@ from edgesdk.capture.demand import (
 )
 from edgesdk.capture.firmware.ring_camera import RingAnnouncer, RingCamera
 from edgesdk.capture.fork_server import ForkServer
+from edgesdk.capture.network.shared_login import LoginTable
 from edgesdk.capture.readers.decoder import warn_of_unused_decoders
 from edgesdk.capture.source import Kind, Source
 from edgesdk.capture.status import CameraState, CameraStatus
@@ -77,6 +78,7 @@ class CaptureSupervisor:
         self._cameras: dict[str, SupervisedCamera] = {}
         self._queued_calls: list[Callable[[], None]] = []  # for the supervisor's thread
         self._closing = False
+        self._logins = LoginTable()
 
         selector = selectors.DefaultSelector()
         self._services = CaptureServices(on_state, self._all_cameras, selector, ForkServer())
@@ -136,6 +138,7 @@ class CaptureSupervisor:
             "incarnations_before": incarnations_before,
             "copy": copy,
             "min_slots": min_slots,
+            "logins": self._logins.path,
         }
         services = self._services
         camera: SupervisedCamera
@@ -357,6 +360,7 @@ class CaptureSupervisor:
         self._services.fork_server.close()
         self._services.selector.close()
         self._ring_announcer.close()
+        self._logins.close()
         with self._lock:
             os.close(self._wake_read)
             os.close(self._wake_write)

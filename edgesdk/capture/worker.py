@@ -23,6 +23,7 @@ import msgspec
 from edgesdk.capture.clock import MediaTime
 from edgesdk.capture.firmware.demuxer import PacketPositions
 from edgesdk.capture.frames import DEFAULT_FPS, DecodedFrame, Reader, Silent
+from edgesdk.capture.network.shared_login import SharedLogin
 from edgesdk.capture.on_demand.idle import IdleDecoding
 from edgesdk.capture.on_demand.stream_pair import StreamPair
 from edgesdk.capture.policies.reconnection import ReconnectionDelays
@@ -268,10 +269,18 @@ def _reconnect_for_ever(config: WorkerConfig, control: WorkerControl, publisher:
     source = config.source
     delays = ReconnectionDelays(random.random, is_public=not source.private)
     positions: PacketPositions = {}
+
+    def report_refusal(error: Exception) -> None:
+        reason = source.describe(error)
+        control.update_status(state=CameraState.RECONNECTING, reason=reason, fps=0.0)
+
+    open_stream = partial(_connect, config, control, publisher, positions)
+    login = SharedLogin(config.logins, source)
+    connect = partial(login.connect, open_stream, control.sleep, report_refusal)
     while True:
         frames_before = publisher.frames
         start_s = time.monotonic()
-        error = _connect_once(config, control, publisher, positions)
+        error = _connect_once(config, control, publisher, connect)
 
         elapsed_s = time.monotonic() - start_s
         wait_s = delays.after(error, elapsed_s, has_delivered=publisher.frames > frames_before)
@@ -285,14 +294,17 @@ def _reconnect_for_ever(config: WorkerConfig, control: WorkerControl, publisher:
 
 
 def _connect_once(
-    config: WorkerConfig, control: WorkerControl, publisher: Publisher, positions: PacketPositions
+    config: WorkerConfig,
+    control: WorkerControl,
+    publisher: Publisher,
+    connect: Callable[[], Reader],
 ) -> Exception:
     """Publishes the frames of one connection, and returns why it ended."""
     reader: Reader | None = None
     damaged_before = control.status.damaged
     try:
         control.note_progress()
-        reader = _connect(config, control, publisher, positions)
+        reader = connect()
         control.report_transport(reader)
         control.report_reader(reader, damaged_before)
         publish = _publish_with_idling if _may_idle(config) else _publish_all

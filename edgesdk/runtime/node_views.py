@@ -39,6 +39,7 @@ from edgesdk.support.snapshot import (
 )
 
 if TYPE_CHECKING:
+    from edgesdk.config import CameraConfig
     from edgesdk.runtime.accounting.analysis_rates import AnalysisRates
     from edgesdk.runtime.delivery.result_store import ResultStore
     from edgesdk.runtime.inference_service import InferenceService
@@ -48,7 +49,6 @@ if TYPE_CHECKING:
     from edgesdk.runtime.service import NodeHost
 
 _TASK_REMEDY = "remove that cause, or else restart the node and report the error in its log"
-_LOGIN_REMEDY = "put the new password into the camera's uri, and reload the node"
 _QUIET_STATES = ("streaming", "standby", "ended")
 
 
@@ -224,7 +224,9 @@ def _camera(
     reason = status.reason or error or status.disk_error
     shared = node.host.shared_cameras().get(camera, SharedCameraView())
     if reason and WRONG_LOGIN in reason:
-        reason = "" if WRONG_LOGIN in shared.problem else _with_login_remedy(reason)
+        cause, separator, next_try = reason.partition(NEXT_TRY)
+        remedy = login_remedy(camera, node.spec.cameras[camera], shared.editor)
+        reason = "" if WRONG_LOGIN in shared.problem else f"{cause}; {remedy}{separator}{next_try}"
     if shared.problem:
         state = "reconnecting" if camera in node.pipelines.standby else state
         reason = "; ".join(filter(None, (shared.problem, reason)))
@@ -244,9 +246,19 @@ def _camera(
     return feed, status, fields
 
 
-def _with_login_remedy(reason: str) -> str:
-    cause, separator, next_try = reason.partition(NEXT_TRY)
-    return f"{cause}; {_LOGIN_REMEDY}{separator}{next_try}"
+def login_remedy(name: str, camera: CameraConfig | None, editor: str) -> str:
+    """Says where the password of the camera *name* must change. *camera* is None if this node lacks
+    its entry. *editor* is the node whose file has a shared camera, or empty."""
+    keys = "both uri and substream" if camera and camera.substream else "the uri"
+    if camera is None:
+        keys += ", and any substream,"
+    where = f" on {editor}" if editor else ""
+    if not editor and (camera is None or camera.nodes):
+        where = " on each of its nodes"
+    return (
+        f"put the new password into {keys} of [cameras.{name}] in node.toml{where}, and then run "
+        "systemctl reload edgesdk-agent there, or restart the node"
+    )
 
 
 def _camera_view(node: StatusSources, camera: str) -> CameraView:

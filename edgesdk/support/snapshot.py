@@ -72,13 +72,14 @@ class SharedCameraView(msgspec.Struct, frozen=True):
     """Names the node that runs a shared camera. *problem* explains why none does.
 
     One node *is_reporter* of the camera's state to others: its owner, if it has one. Its *spares*
-    are not listed, but may have run it.
+    are not listed, but may have run it. The file of the node *editor* has its settings.
     """
 
     owner: str = ""
     problem: str = ""
     is_reporter: bool = False
     spares: tuple[str, ...] = ()
+    editor: str = ""
 
 
 class ListedNodeView(msgspec.Struct, frozen=True):
@@ -120,6 +121,7 @@ class AbsentNode(msgspec.Struct, frozen=True):
             shut down cleanly.
         shared: The shared cameras that list it.
         is_connected: It has only missed a request so far, so it may be busy.
+        only_infers: It was invited with ``--no-cameras``, and has none of its own.
     """
 
     node: str
@@ -128,6 +130,7 @@ class AbsentNode(msgspec.Struct, frozen=True):
     is_lost: bool = True
     shared: tuple[str, ...] = ()
     is_connected: bool = False
+    only_infers: bool = False
 
 
 class OwnerPeriod(msgspec.Struct, frozen=True, array_like=True):

@@ -3,6 +3,7 @@
 import base64
 import http.server
 import threading
+import time
 
 import cv2
 import numpy as np
@@ -51,7 +52,10 @@ def test_the_reason_has_the_remedy_and_a_reload_applies_it(camera, tmp_path):
         camera.password = "second-word"
         wait_for(lambda: "(401)" in (door().reason or ""), "the refusal")
         assert camera.refusals < 5
-        assert "put the new password into the camera's uri, and reload" in door().reason
+        assert (
+            "into the uri of [cameras.door] in node.toml, and then run systemctl reload"
+            in door().reason
+        )
 
         file.write_text(file.read_text().replace("first-word", "second-word"))
         node.reload()
@@ -68,3 +72,21 @@ def test_a_diagnosis_is_repeated_unless_its_login_was_refused(camera, tmp_path):
         diagnoses.start("door", uri)
         assert (diagnoses.state("door", uri) is not first) == is_repeated
         wait_for(lambda uri=uri: not diagnoses.state("door", uri).running, "the second's end")
+
+
+def test_several_cameras_of_one_account_are_refused_once(camera, tmp_path):
+    camera.password = "second-word"
+    others = "".join(f'[cameras.c{n}]\nuri = "{camera.url}?{n}"\nkeep = "1d"\n' for n in range(3))
+    file = write_shop(tmp_path, camera, tables=others)
+    file.write_text(file.read_text().replace("title =", f'substream = "{camera.url}?sub"\ntitle ='))
+    with start_node(file) as node:
+        started_s = time.monotonic()
+
+        def reasons():
+            return [one.reason or "" for one in node.node.snapshot().cameras.values()]
+
+        wait_for(lambda: all("(401)" in reason for reason in reasons()), "each camera's reason")
+        assert camera.refusals <= 2 + (time.monotonic() - started_s) // 10
+        door = node.node.snapshot().cameras["door"].reason
+        assert door.count("(401)") == 1
+        assert "into both uri and substream of [cameras.door]" in door

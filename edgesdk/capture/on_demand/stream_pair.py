@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from edgesdk.capture.frames import DecodedFrame, Reader, write_nothing
+from edgesdk.capture.network.shared_login import SharedLogin
 from edgesdk.capture.on_demand.catch_up import CatchUpQueue
 from edgesdk.capture.on_demand.details import DetailServer
 from edgesdk.capture.on_demand.freeze import FreezeDetector
@@ -25,7 +26,7 @@ from edgesdk.capture.policies.stream_priority import StreamPriority
 from edgesdk.capture.publisher import Publisher
 from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.source import Source
-from edgesdk.capture.status import CameraState, WorkerConfig
+from edgesdk.capture.status import WRONG_LOGIN, CameraState, WorkerConfig
 from edgesdk.capture.worker_control import HEARTBEAT_S, WorkerControl, WorkerStopped
 from edgesdk.errors import CaptureError, without_traceback
 from edgesdk.support.time_units import SECOND
@@ -55,6 +56,7 @@ class _Stream:
 
     title: str
     source: Source
+    login: SharedLogin
     recorder: Recorder | None = None
     error: str = ""
     arrived_ns: int = 0
@@ -89,8 +91,11 @@ class StreamPair:
         self._control = control
         self._publisher = publisher
         self._connect = connect
-        self._main = _Stream("main stream", config.source, publisher.recorder)
-        self._sub = _Stream("sub-stream", config.source.substream)
+        main, sub = config.source, config.source.substream
+        self._main = _Stream(
+            "main stream", main, SharedLogin(config.logins, main), publisher.recorder
+        )
+        self._sub = _Stream("sub-stream", sub, SharedLogin(config.logins, sub))
         self._listening_since_ns = time.monotonic_ns()
 
         self._lock = threading.Lock()
@@ -175,9 +180,12 @@ class StreamPair:
         """Reads one connection, and returns why it ended."""
         damaged_before = self._control.status.damaged
         on_wait = partial(self._note_keyframe_wait, stream)
+        open_stream = partial(
+            self._connect, stream.source, recorder=stream.recorder, on_keyframe_wait=on_wait
+        )
         try:
-            reader = self._connect(
-                stream.source, recorder=stream.recorder, on_keyframe_wait=on_wait
+            reader = stream.login.connect(
+                open_stream, time.sleep, partial(self._note_error, stream)
             )
             with contextlib.closing(reader):
                 self._control.report_transport(reader, stream.title)
@@ -196,6 +204,10 @@ class StreamPair:
         except Exception as error:
             return without_traceback(error)
         return CaptureError(f"{stream.source.redacted}: the server ended the stream")
+
+    def _note_error(self, stream: _Stream, error: Exception) -> None:
+        with self._lock:
+            stream.error = stream.source.describe(error)
 
     def _note_keyframe_wait(self, stream: _Stream) -> None:
         """Takes a packet that gives no frame. Raises CaptureError to end the connection."""
@@ -323,7 +335,8 @@ class StreamPair:
                 has_failed = self._main.error or self._sub.error
                 state = CameraState.RECONNECTING if has_failed else CameraState.STALLED
                 self._publisher.interrupt()
-                reason = f"{main_problem}; {sub_problem}"
+                is_refused = WRONG_LOGIN in self._main.error and WRONG_LOGIN in self._sub.error
+                reason = self._main.error if is_refused else f"{main_problem}; {sub_problem}"
                 self._control.update_status(state=state, reason=reason, fps=0.0)
         elif main_problem:
             unrecorded = ", and nothing is recorded" if self._main.recorder else ""

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from http import HTTPStatus
 
 from edgesdk.capture.frames import CameraRefusal
+from edgesdk.capture.policies.logins import pause_after
 from edgesdk.support.backoff import Backoff
 
 __all__ = ["ReconnectionDelays", "status_of"]
@@ -14,11 +15,6 @@ __all__ = ["ReconnectionDelays", "status_of"]
 _STABLE_S = 5.0
 # A battery camera streams for only a few seconds after motion, and refuses connections in between.
 _MAX_DELAY_S = 1.5
-# Many cameras lock an address out after a few wrong passwords.
-_WRONG_LOGIN_FIRST_S = 10.0
-_WRONG_LOGIN_MAX_S = 300.0
-# A password that has worked may be refused only while the camera boots.
-_FORMER_LOGIN_DELAYS_S = (5.0, 10.0, 20.0, 20.0, 30.0, 30.0)
 # Refusals after which a camera is retried less often. RTSP has the same status codes.
 _SLOW_RETRY_STATUSES = (HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS)
 
@@ -39,8 +35,7 @@ class ReconnectionDelays:
         self._is_public = is_public
         self._fast_retry = Backoff(random, cap=_MAX_DELAY_S)
         self._slow_retry = Backoff(random)
-        self._login_retry = Backoff(random, first=_WRONG_LOGIN_FIRST_S, cap=_WRONG_LOGIN_MAX_S)
-        self._boot_delays_s: list[float] = []
+        self._refusals = 0  # of the password
 
     @property
     def failures(self) -> int:
@@ -57,8 +52,7 @@ class ReconnectionDelays:
 
     def after_frames(self, connected_s: float) -> float:
         """Returns the delay after a connection of *connected_s* seconds that delivered frames."""
-        self._boot_delays_s = list(_FORMER_LOGIN_DELAYS_S)
-        self._login_retry.reset()
+        self._refusals = 0
         self._slow_retry.reset()
         if connected_s > _STABLE_S:
             self._fast_retry.reset()
@@ -69,8 +63,8 @@ class ReconnectionDelays:
         camera's HTTP or RTSP status code, or 0."""
         fast_delay_s = self._fast_retry.next()  # which also counts the failure
         if status == HTTPStatus.UNAUTHORIZED:
-            delay_s = self._login_retry.next()
-            return self._boot_delays_s.pop(0) if self._boot_delays_s else delay_s
+            self._refusals += 1
+            return pause_after(self._refusals)
         if status in _SLOW_RETRY_STATUSES or self._is_public:
             return self._slow_retry.next()
         return max(0.0, fast_delay_s - attempt_s)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timezone
+from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -84,6 +85,12 @@ class SharedEdits(NodeService):
     @property
     def warnings(self) -> list[str]:
         return [*self._store.warnings, *filter(None, [self._problem])]
+
+    @property
+    def editor(self) -> str:
+        """The node that has signed the shared cameras; empty if none has."""
+        latest = self._store.latest
+        return "" if latest is None else _editor_of(latest.signed)
 
     @property
     def has_entries(self) -> bool:
@@ -368,6 +375,11 @@ class SharedEdits(NodeService):
     def _announce(self, revision: int) -> None:
         self.revision = revision
         self.on_revision()
+
+
+@lru_cache(maxsize=1)  # it is asked for several times a second
+def _editor_of(signed: SignedIndex) -> str:
+    return signed.index().editor
 
 
 def _unseen_warning(index: CameraIndex) -> str:

@@ -589,16 +589,14 @@ def _fittest(camera: str, claims: Mapping[str, PeerClaim]) -> str:
 def _nobody_runs(nodes: Collection[str], claims: Mapping[str, PeerClaim]) -> str:
     reasons = []
     refused = []
+    is_refused = any(claim.is_refused for claim in claims.values())  # the others then hold back
     for node in nodes:
         if node not in claims:
             reasons.append(f"{node} is off or does not share it")
         elif claims[node].is_refused:
             refused.append(node)
-        elif claims[node].state in (ClaimState.UNREACHABLE, ClaimState.BACKOFF):
+        elif claims[node].state in (ClaimState.UNREACHABLE, ClaimState.BACKOFF) and not is_refused:
             reasons.append(f"{node} cannot reach it")
-    if not refused:
-        return f"no node runs it ({', '.join(reasons)})"
-
-    reasons.append(f"{WRONG_LOGIN} on {' and '.join(refused)}")
-    remedy = "put the new password into its uri on the cluster's editor, and reload that node"
-    return f"no node runs it ({', '.join(reasons)}); {remedy}"
+    if refused:
+        reasons.append(f"{WRONG_LOGIN} on {' and '.join(refused)}")
+    return f"no node runs it ({', '.join(reasons)})"

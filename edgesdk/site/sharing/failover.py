@@ -18,8 +18,9 @@ UNREACHABLE_NS = 8 * SECOND
 """After this long without frames, another node tries the camera."""
 
 _BACKOFF_NS = 300 * SECOND
-# Each node that keeps trying repeats a rejected password, which can lock the camera's account.
 _MAX_TRYING = 2
+# While one node is refused, the others try once each, since theirs may be the right password.
+_REFUSED_TURN_NS = 60 * SECOND
 _ACCEPT_NS = 3 * SECOND
 _HANDOVER_NS = 15 * SECOND
 # In transit, a claim appears younger than it is, so two owners of similar age may both feel older.
@@ -160,6 +161,8 @@ def _state_after_opening(role: CameraRole, situation: Situation) -> ClaimState:
     if situation.is_streaming:
         return ClaimState.READY if is_offered else ClaimState.RUNNING
 
+    if situation.is_refused and _leaves_logins_to_peer(role, situation):
+        return ClaimState.BACKOFF
     if not is_unreachable:
         has_timed_out = situation.now_ns - role.since_ns > UNREACHABLE_NS
         return ClaimState.UNREACHABLE if has_timed_out else role.state
@@ -170,6 +173,21 @@ def _state_after_opening(role: CameraRole, situation: Situation) -> ClaimState:
         for claim in situation.claims.values()
     )
     return ClaimState.BACKOFF if later_attempts >= _MAX_TRYING else ClaimState.UNREACHABLE
+
+
+def _refused_nodes(situation: Situation) -> dict[str, PeerClaim]:
+    """Returns the peers that keep trying a password which the camera refuses."""
+    claims = situation.claims.items()
+    return {n: one for n, one in claims if one.is_refused and one.state is ClaimState.UNREACHABLE}
+
+
+def _leaves_logins_to_peer(role: CameraRole, situation: Situation) -> bool:
+    """Returns whether a refused node must stop, since repeated logins can lock the account."""
+    own_rank = rank(situation.camera, situation.node)
+    return any(
+        role.state is not ClaimState.UNREACHABLE or rank(situation.camera, node) > own_rank
+        for node in _refused_nodes(situation)
+    )
 
 
 def _is_outranked(situation: Situation) -> bool:
@@ -193,9 +211,22 @@ def _state_after_closed(role: CameraRole, situation: Situation) -> ClaimState:
 
     if role.state is ClaimState.BACKOFF and situation.now_ns - role.since_ns > _BACKOFF_NS:
         return ClaimState.STANDBY
-    if not situation.is_listening and _next_to_try(role.state, situation) == situation.node:
+    if situation.is_listening or _must_spare_account(role, situation):
+        return role.state
+    if _next_to_try(role.state, situation) == situation.node:
         return ClaimState.OPENING
     return role.state
+
+
+def _must_spare_account(role: CameraRole, situation: Situation) -> bool:
+    """Returns whether a peer is refused, and this node has had its turn or must wait for it."""
+    if not _refused_nodes(situation):
+        return False
+    return role.state is ClaimState.BACKOFF or any(
+        claim.state is not ClaimState.STANDBY
+        and situation.now_ns - claim.since_ns < _REFUSED_TURN_NS
+        for claim in situation.claims.values()
+    )
 
 
 def _next_to_try(own_state: ClaimState, situation: Situation) -> str | None:

@@ -10,6 +10,9 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from edgesdk.capture.status import WRONG_LOGIN
+from edgesdk.config import CameraConfig
+from edgesdk.runtime.node_views import login_remedy
 from edgesdk.site.sharing.coordinator import ANNOUNCE_NS, Coordinator
 from edgesdk.site.sharing.node_problems import Absence, NodeProblems
 from edgesdk.site.sharing.owner_log import OwnerLog
@@ -41,11 +44,31 @@ class SharingReports:
         self._node_problems = NodeProblems()
         self._split_site = SplitSite(member, state)
 
-    def update(self, coordinator: Coordinator, now_ns: int, *, is_revoked: bool) -> None:
+    def update(
+        self,
+        coordinator: Coordinator,
+        now_ns: int,
+        entries: Mapping[str, CameraConfig],
+        editor: str,
+        *,
+        is_revoked: bool,
+    ) -> None:
+        """*entries* are this node's cameras, and *editor* is the node that passes edits on."""
+
+        def with_remedy(camera: str, problem: str) -> str:
+            if WRONG_LOGIN not in problem:
+                return problem
+            return f"{problem}; {login_remedy(camera, entries.get(camera), editor)}"
+
         views = {}
         for camera in coordinator.cameras:
             view = _REVOKED if is_revoked else coordinator.view(camera, now_ns)
-            views[camera] = replace(view, spares=coordinator.spares.get(camera, ()))
+            views[camera] = replace(
+                view,
+                problem=with_remedy(camera, view.problem),
+                spares=coordinator.spares.get(camera, ()),
+                editor=editor,
+            )
         self._note_owners(coordinator, views, now_ns)
         if views and views == self.cameras and now_ns - self._judged_ns < ANNOUNCE_NS:
             return  # the problems of nodes must last much longer than this
@@ -56,7 +79,8 @@ class SharingReports:
             if view.problem:
                 problems.append(NodeProblem("no_owner", camera, f"camera {camera}: {view.problem}"))
         for camera, reason in coordinator.others_without_owner(now_ns).items():
-            problems.append(NodeProblem("sharing", camera, f"camera {camera}: {reason}"))
+            text = f"camera {camera}: {with_remedy(camera, reason)}"
+            problems.append(NodeProblem("sharing", camera, text))
 
         absence = partial(self._absence, coordinator)
         nodes = (

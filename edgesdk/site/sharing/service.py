@@ -234,7 +234,9 @@ class CameraSharing(NodeService):
             coordinator.spread(self._meter.measured, now_ns)
 
         # The reports come before cameras close.
-        self.reports.update(coordinator, now_ns, is_revoked=is_revoked)
+        self.reports.update(
+            coordinator, now_ns, self._node.spec.cameras, self._edits.editor, is_revoked=is_revoked
+        )
         self._apply_roles(now_ns, frame_clock_ns + LEASE_NS)
         self._announce(now_ns)
         if coordinator.is_leaving and not self._has_offers():

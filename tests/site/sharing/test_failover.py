@@ -79,13 +79,24 @@ def test_a_refused_password_is_named_and_does_not_pass_the_camera_round():
     site, _ = settled_site("abc")
     site.unreachable = site.refused = {(node, "door") for node in "abc"}
     site.run(60)
-    trying = set(open_on(site, "door"))
-    for _ in range(20):
-        site.run(60)
-        assert trying <= set(open_on(site, "door"))
+    (trying,) = open_on(site, "door")
+    attempts = 0
+    for _ in range(1200):
+        before = set(open_on(site, "door"))
+        site.run(1)
+        assert trying in open_on(site, "door")
+        attempts += len(set(open_on(site, "door")) - before)
+    assert attempts <= 8  # each of two others, once in five minutes
     for node in site.nodes.values():
         problem = node.coordinator.view("door", site.now_ns).problem
-        assert "password (401) on a and b and c); put the new password" in problem
+        assert f"password (401) on {trying}" in problem
+
+
+def test_a_node_with_the_right_password_takes_over_from_a_refused_one():
+    site, owner = settled_site("ab")
+    site.unreachable = site.refused = {(owner, "door")}
+    site.run(80)
+    assert open_on(site, "door") == [name for name in "ab" if name != owner]
 
 
 def test_the_older_stream_survives_a_partition():

@@ -1,0 +1,77 @@
+"""Decides when a stream may log in, so that the streams of one account cannot lock it. Pure.
+
+A recorder's channels, and a camera's two streams, share an account. One of them tries first. If it
+is refused, all wait as one stream would. Times are monotonic seconds.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+_TRIAL_S = 1.0  # a camera refuses a login faster than this
+_TRIAL_AFTER_REFUSAL_S = 5.0  # unless it delays its answer to a password that it has refused
+_OPEN_S = 3.0  # for which the others may follow a trial that was not refused
+_TURN_S = 0.5  # the refused stream waits this much longer, so that another has the next trial
+
+# Cameras lock an account after about five wrong passwords in a row, but may also refuse the right
+# one while they boot.
+_PAUSES_S = (10.0, 20.0, 35.0, 35.0, 100.0, 300.0)
+
+Turn = Literal["go", "wait", "refused"]
+
+
+def pause_after(refusals: int) -> float:
+    """Returns the seconds to wait after that many *refusals* of a password in a row."""
+    return _PAUSES_S[min(refusals, len(_PAUSES_S)) - 1]
+
+
+class AccountState(msgspec.Struct):
+    """Holds what the streams of one account share.
+
+    Attributes:
+        open_from_s: When the last trial counts as passed, unless it is refused by then.
+        accepted_s: When a login has last succeeded.
+        paused_until_s: When the pause after the last refusal ends.
+        refusals: Their number since a login has succeeded.
+        refused_stream: The stream that has had the last of them.
+    """
+
+    open_from_s: float = -_OPEN_S
+    accepted_s: float = -_OPEN_S
+    paused_until_s: float = 0.0
+    refusals: int = 0
+    refused_stream: int = 0
+
+    def take_turn(self, stream: int, now_s: float) -> Turn:
+        """Returns whether *stream* may connect, or why not. That may begin a trial."""
+        if now_s < self.paused_until_s + _TURN_S * (stream == self.refused_stream):
+            return "refused"
+        if now_s < self.open_from_s:
+            return "refused" if self.refusals else "wait"
+        if now_s >= self.open_from_s + _OPEN_S:
+            self.open_from_s = now_s + (_TRIAL_AFTER_REFUSAL_S if self.refusals else _TRIAL_S)
+        return "go"
+
+    def note_success(self, now_s: float) -> None:
+        self.open_from_s = self.accepted_s = now_s
+        self.paused_until_s = 0.0
+        self.refusals = 0
+
+    def note_failure(self, began_s: float) -> None:
+        """Takes an attempt that has said nothing about the password. If it was a trial, another
+        stream may have the next at once."""
+        if began_s < self.open_from_s and not self.has_accepted_at(began_s):
+            self.open_from_s = -_OPEN_S
+
+    def has_accepted_at(self, now_s: float) -> bool:
+        """Returns whether a login has just succeeded."""
+        return now_s < self.accepted_s + _OPEN_S
+
+    def note_refusal(self, stream: int, now_s: float) -> None:
+        self.open_from_s = -_OPEN_S
+        if now_s >= self.paused_until_s:  # or else it is of the same round
+            self.refusals += 1
+            self.paused_until_s = now_s + pause_after(self.refusals)
+            self.refused_stream = stream

@@ -1,0 +1,84 @@
+"""The streams of one account take turns at logging in, so that a wrong password cannot lock it."""
+
+from contextlib import closing
+
+import pytest
+
+from edgesdk.capture import parse_source
+from edgesdk.capture.frames import CameraRefusal
+from edgesdk.capture.network import shared_login
+from edgesdk.capture.network.shared_login import LoginTable, SharedLogin
+from edgesdk.capture.policies.reconnection import ReconnectionDelays
+
+
+class _Waits(Exception):
+    pass
+
+
+def _wait(seconds):
+    raise _Waits
+
+
+class Recorder:
+    """A mock of a recorder's channels and of the workers that read them, on a simulated clock."""
+
+    def __init__(self, table, monkeypatch, channels):
+        self.now_s = 1000.0
+        monkeypatch.setattr(shared_login.time, "monotonic", lambda: self.now_s)
+        urls = (f"rtsp://me:word@nvr.invalid/{number}" for number in range(channels))
+        self.logins = [SharedLogin(table.path, parse_source(url)) for url in urls]
+        self.delays = [ReconnectionDelays(lambda: 0.0) for _ in self.logins]
+        self.due_s = dict.fromkeys(range(channels), 0.0)  # of those that do not stream
+        self.refused = set()
+        self.refusals_s = []
+        self.reported = set()
+
+    def run(self, seconds):
+        for _ in range(4 * seconds):
+            self.now_s += 0.25
+            for channel in [one for one, due_s in self.due_s.items() if due_s <= self.now_s]:
+                self._connect(channel)
+
+    def _connect(self, channel):
+        def open_stream():
+            if channel in self.refused:
+                self.refusals_s.append(self.now_s)
+                raise CameraRefusal("refused", 401)
+
+        try:
+            self.logins[channel].connect(open_stream, _wait, lambda _: self.reported.add(channel))
+            del self.due_s[channel]
+        except _Waits:
+            pass
+        except CameraRefusal:
+            self.due_s[channel] = self.now_s + self.delays[channel].after_failure(401, 0)
+
+
+@pytest.fixture
+def recorder(monkeypatch):
+    with closing(LoginTable()) as table:
+        yield Recorder(table, monkeypatch, 8)
+        monkeypatch.undo()
+
+
+def test_all_channels_together_log_in_as_seldom_as_one(recorder):
+    recorder.refused = set(range(8))
+    recorder.run(60)
+    assert len(recorder.refusals_s) == 3
+    assert len(recorder.reported) >= 7
+
+    recorder.refused = set()
+    recorder.run(10)
+    assert not recorder.due_s
+
+
+def test_a_channel_without_the_right_keeps_no_other_out(recorder):
+    recorder.refused = {0}
+    recorder.run(11)
+    assert list(recorder.due_s) == [0]
+
+    for _ in range(30):
+        recorder.run(7)
+        recorder.due_s[5] = 0.0  # its connection has dropped
+        recorder.run(1)
+        assert 5 not in recorder.due_s
