@@ -8,7 +8,7 @@ from __future__ import annotations
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import chain
 from pathlib import Path
@@ -311,6 +311,8 @@ class HistoryPage:
             if self._peers is not None:
                 message = request.message(body)
                 answers, absent = self._peers.ask_all(request.for_peers, message, waits=waits)
+                for helper in self._stopped_helpers(absent):
+                    del absent[helper]
 
         replies = {}
         for node in (own_name, *answers):
@@ -320,6 +322,11 @@ class HistoryPage:
             except EdgeError as error:  # noqa: PERF203
                 absent[node] = str(error)
         return replies, absent
+
+    def _stopped_helpers(self, names: Iterable[str]) -> list[str]:
+        """Returns those of the absent nodes *names* that can have neither counts nor video."""
+        assert self._node is not None
+        return [one.node for one in self._node.host.absent_nodes(names) if one.only_infers]
 
     def _learning(self, body: Mapping[str, Any]) -> dict[str, Any]:
         from edgesdk.history.view_requests import LEARNING

@@ -256,3 +256,53 @@ def test_states_follow_a_dead_camera_and_a_restart(tabs, shop):
     expect(live.locator(".steps")).to_have_count(0)
     expect(live.locator("#stale")).to_be_hidden()
     expect(cluster.locator("#nodes .pill")).to_have_text("online")
+
+
+def test_a_window_follows_a_renamed_line_and_a_save_names_a_reversal(tabs, shop):
+    shop.save_elsewhere(lines={"first": LEFT, "last": RIGHT})
+    page = shop.open_editor(tabs)
+    expect(page.locator(".shapes button")).to_have_text(["first", "last", "porch"])
+    shop.save_elsewhere(lines={"renamed": LEFT, "last": RIGHT})
+    expect(page.locator(".shapes button")).to_have_text(["last", "porch", "renamed"])
+    outcome(page).to_be_empty()
+
+    press(page, "last")
+    press(page, "Reverse")
+    outcome(page).to_contain_text("Unsaved changes. The line last is reversed from now on.")
+    press(page, "Save")
+    outcome(page).to_contain_text("Saved. The line last is reversed from now on.")
+
+
+def test_a_save_ends_at_once_if_the_cameras_node_does_not_answer(tabs, shop):
+    page = shop.open_editor(tabs)
+    draw_line(page, LEFT)
+    methods = []
+
+    def frozen(route):
+        methods.append(route.request.method)
+        route.fulfill(json={"app": "", "node": "far", "params": {}, "refusal": "far is silent"})
+
+    page.route(WATCH, frozen)
+    press(page, "Save")
+    outcome(page).to_have_text("Not saved: far is silent.")
+    assert "PUT" not in methods
+
+
+def test_a_user_who_is_signed_out_keeps_the_drawing_and_gets_a_link(tabs, shop, caplog):
+    tabs.allow("401")
+    accounts = NodeAccounts(shop.file.parent / "state")
+    page = tabs.open("phone", ignore_https_errors=True)
+    page.goto(f"{shop.node.remote_url}/login#{accounts.add('edna')}")
+    accounts.allow_edits("edna", True)
+    page.get_by_label("10 characters").fill(PASSWORD)
+    page.keyboard.press("Enter")
+    page.get_by_role("button", name="live view of").click()
+    draw_line(page, LEFT)
+
+    with page.expect_event("dialog") as question:
+        accounts.invite_named("edna")
+    question.value.dismiss()
+    expect(page.locator("#viewer").get_by_role("link", name="Sign in again")).to_be_visible()
+    expect(page.locator("#status")).to_have_text("signed out")
+    expect(page.locator(".shapes button")).to_have_text(["porch", "line"])
+    assert "ASGI" not in caplog.text

@@ -139,3 +139,10 @@ def test_a_run_names_only_its_misplaced_lines(caplog):
     with caplog.at_level(logging.WARNING, "edgesdk"):
         list(edge.run(app, detector.frames(*SIZE), fps=5, progress=False))
     assert set(re.findall(r"line '(\w+)' .* top edge", caplog.text)) == {"outer", "inner"}
+
+
+def test_a_line_that_loses_only_one_direction_gets_advice():
+    counted = [one for _ in range(20) for one in walk((300, 400), (900, 400))]
+    lost = [one for _ in range(5) for one in walk((1100, 400), (660, 400))]
+    assert advice(counted + lost, x=640).startswith("misses objects going out, because")
+    assert advice(counted * 6 + lost, x=640) == ""  # a few strays against one-way traffic

@@ -21,6 +21,9 @@ _LOSSES = ("began beyond", "ended before", "not confirmed")
 _MAX_GAP = 1.5
 _MIN_LOST = 4
 _MIN_LOST_SHARE = 0.3  # of the tracks that reach the line
+# One direction alone is at fault if it loses most of its tracks. Against one-way traffic, a few
+# stray tracks would do that, so the losses must also be this share of all tracks.
+_MIN_ONE_WAY_SHARE = 0.05
 _MAJORITY = 2 / 3
 _HANDOVER_NS = 2 * SECOND  # between two tracks of one object
 _AT_EDGE = 1.3  # how far an object that has just come into view reaches, in sizes of its box
@@ -72,11 +75,13 @@ def line_advice(
     about it; empty if it lies well. *paths* have the counts of its *counter*. A line that
     *had_advice* keeps it until it is clearly better."""
     counted = []
+    directions: Counter[str] = Counter()
     losses = []
     for path in paths:
         outcomes = line_outcomes(path, line, counter, anchor, margin)
         if outcomes and outcomes[0].cause == "counted":
             counted.append(path)
+            directions[outcomes[0].direction] += 1
         elif not path.was_carried and not path.is_rider:
             candidates = (
                 _Loss(path, outcome, _way_to(outcome.side, line, path.info)) for outcome in outcomes
@@ -84,9 +89,15 @@ def line_advice(
             losses += [loss for loss in candidates if loss.is_due_to_line][:1]
     losses = [loss for loss in losses if not _continues_any(loss, counted)]
 
-    min_share = _MIN_LOST_SHARE / 2 if had_advice else _MIN_LOST_SHARE
-    if len(losses) >= max(_MIN_LOST, min_share * (len(losses) + len(counted))):
+    leniency = 0.5 if had_advice else 1.0
+    total = len(losses) + len(counted)
+    if len(losses) >= max(_MIN_LOST, leniency * _MIN_LOST_SHARE * total):
         return _advice_from(losses)
+    for direction in ("in", "out"):
+        own = [loss for loss in losses if loss.outcome.direction == direction]
+        limit = leniency * max(directions[direction], _MIN_ONE_WAY_SHARE * total)
+        if len(own) >= max(_MIN_LOST, limit):
+            return _advice_from(own, f"objects going {direction}")
     if not counted and (way := _way_from_edge(line)):
         return _edge_advice(way)
     return ""
@@ -105,25 +116,25 @@ def _continues_any(loss: _Loss, counted: Sequence[TrackPath]) -> bool:
     return False
 
 
-def _advice_from(losses: Sequence[_Loss]) -> str:
+def _advice_from(losses: Sequence[_Loss], objects: str = "objects") -> str:
     (way, count), *others = Counter(loss.way for loss in losses).most_common()
     if count < _MAJORITY * len(losses):
         return (
-            "misses objects, because many tracks break off at it; something may hide them there. "
-            f"Move it {' or '.join(sorted([way, others[0][0]]))}, to where the view is clear"
+            f"misses {objects}, because many tracks break off at it; something may hide them "
+            f"there. Move it {' or '.join(sorted([way, others[0][0]]))}, to where the view is clear"
         )
     if 2 * sum(loss.is_at_edge for loss in losses) >= len(losses):
-        return _edge_advice(way)
+        return _edge_advice(way, objects)
     return (
-        "misses objects, because many tracks begin or end at it; beyond it they may be hidden or "
-        f"too small. Move it {way}, so that objects are in view on both sides"
+        f"misses {objects}, because many tracks begin or end at it; beyond it they may be hidden "
+        f"or too small. Move it {way}, so that objects are in view on both sides"
     )
 
 
-def _edge_advice(way: str) -> str:
+def _edge_advice(way: str, objects: str = "objects") -> str:
     return (
-        f"misses objects, because the frame's {_EDGE_BEHIND[way]} edge leaves no room on one side. "
-        f"Move it {way}, so that objects are in view on both sides"
+        f"misses {objects}, because the frame's {_EDGE_BEHIND[way]} edge leaves no room on one "
+        f"side. Move it {way}, so that objects are in view on both sides"
     )
 
 

@@ -27,6 +27,7 @@ class KnownNode(msgspec.Struct, frozen=True):
     has_stopped: bool = False
     shared: tuple[str, ...] = ()
     are_cameras_optional: bool = False
+    is_restricted: bool = False
 
     @property
     def has_required_cameras(self) -> bool:

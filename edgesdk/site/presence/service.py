@@ -119,7 +119,12 @@ class SitePresence(NodeService):
             self._before_joining.setdefault(
                 name, self._known.get(name, KnownNode(has_stopped=True))
             )
-            self._update(name, last_seen=int(time.time()), has_stopped=False)
+            self._update(
+                name,
+                last_seen=int(time.time()),
+                has_stopped=False,
+                is_restricted=peer.is_restricted,
+            )
         self._loop.wake()
         self._loop.start()  # the node may load its models for minutes yet
 
@@ -186,8 +191,11 @@ class SitePresence(NodeService):
                 or not known.is_optional
                 or time.time() - known.last_seen < _OPTIONAL_SHOWN_S
             ):
+                only_infers = known.is_restricted and not known.cameras
                 absent.append(
-                    AbsentNode(name, last_seen, known.cameras, is_lost, shared, is_connected)
+                    AbsentNode(
+                        name, last_seen, known.cameras, is_lost, shared, is_connected, only_infers
+                    )
                 )
         return absent
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import time
 from collections.abc import Callable, Collection
-from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -29,6 +28,7 @@ class _Acceptance(msgspec.Struct, forbid_unknown_fields=True):
     password: str
 
 
+_DOWNLOAD_HEADERS = (b"content-disposition", b"content-length")
 _SESSION_CHECK_S = 1.0
 
 
@@ -151,16 +151,23 @@ def while_signed_in(app: ASGIApp, find_account: Callable[[], object]) -> ASGIApp
 
     async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
         checked_s = time.monotonic()
+        is_download = False
 
         async def send_if_signed_in(message: Message) -> None:
-            nonlocal checked_s
+            nonlocal checked_s, is_download
+            is_download |= any(name in _DOWNLOAD_HEADERS for name, _ in message.get("headers", ()))
             if message.get("more_body") and time.monotonic() - checked_s >= _SESSION_CHECK_S:
                 if await run_in_threadpool(find_account) is None:
                     raise _SessionEnded
                 checked_s = time.monotonic()
             await send(message)
 
-        with suppress(_SessionEnded):  # the server closes the connection of an unfinished response
+        try:
             await app(scope, receive, send_if_signed_in)
+        except _SessionEnded:
+            # The server breaks an unfinished response off, so that half a file does not look whole.
+            # It logs that as an error, which the end of a live stream is not.
+            if not is_download:
+                await send({"type": "http.response.body", "body": b""})
 
     return guarded

@@ -31,6 +31,16 @@ function openSignIn(address) {
   isLeaving = true;
 }
 
+// The user may stay on the page for the sake of unsaved work, and then signs in beside it.
+const signedOutNotice = element("p", "advice", "You are signed out. ");
+signedOutNotice.append(Object.assign(element("a", "", "Sign in again"), { href: "/login", target: "_blank" }), " in a new tab. Your work stays here.");
+signedOutNotice.setAttribute("role", "alert");
+
+function showSignedOut() {
+  const above = document.querySelector("dialog[open] > :first-child") ?? document.querySelector("header");
+  if (above.nextSibling !== signedOutNotice) above.after(signedOutNotice);
+}
+
 // Returns a successful response, or throws an Error with the server's message. options are those of fetch.
 export async function request(path, options = {}) {
   const answer = await fetch(path, { signal: AbortSignal.timeout(TIMEOUT_MS), ...options }).catch(() => {
@@ -39,7 +49,10 @@ export async function request(path, options = {}) {
   // Only the server with sign-in marks its refusals; the local one asks for a token instead.
   if (answer.status === 401 && answer.headers.has("X-Sign-In")) {
     openSignIn(`/login?${new URLSearchParams({ next: location.pathname + location.search })}`);
+    showSignedOut();
+    throw Object.assign(new Error("You are signed out."), { status: answer.status, isSignedOut: true });
   }
+  if (answer.ok) signedOutNotice.remove();
   // A reverse proxy answers with an HTML page of its own.
   if (!answer.ok && answer.headers.get("Content-Type")?.startsWith("text/html")) {
     throw new Error(`The node is not responding (status ${answer.status} from the proxy).`);
@@ -98,7 +111,8 @@ export async function showNavigation() {
     return link;
   }));
   await new Poller(async () => {
-    const { account, study } = await readJson("/cameras");
+    const { account, study, may_edit: mayEdit } = await readJson("/cameras");
+    document.body.classList.toggle("view-only", !mayEdit);
     if (account) addSignOut(nav, account);
     if (study) showStudy(nav, study.notes);
     return study ? STUDY_POLL_MS : Infinity;

@@ -164,6 +164,7 @@ export class Inspector {
 
   #hint() {
     const explains = this.#moment.explainable ? "Click an object to see what each operator did with it. " : "";
+    if (!this.#chosen && document.body.classList.contains("view-only")) return explains;
     if (!this.#chosen) return `${explains}Select a box to mark or unmark it, or add a missing object.`;
     return this.#chosen.text ?? "Draw a box around the missed object, and enter its class. Arrow keys move the box, and resize it with Shift.";
   }

@@ -34,17 +34,17 @@ const MARKUP = `
     <button name="download" class="primary">Save MP4</button>
     <p class="hint" role="status"></p>
   </form>
-  <p class="hint while-playing">Pause to explain or mark a frame.</p>
+  <p class="hint while-playing">Pause to explain<span class="needs-edit"> or mark</span> a frame.</p>
   <div class="while-paused">
     <div id="operators" class="tools" role="group" aria-label="Operator output"></div>
     <div class="tools">
       <p id="hint" class="hint" role="status"></p>
-      <button type="button" id="add">Add missing object</button>
+      <button type="button" id="add" class="needs-edit">Add missing object</button>
       <input id="label" aria-label="Class of the missed object" placeholder="class of the missed object" maxlength="100">
-      <button type="button" data-verdict="right">Mark as correct</button>
-      <button type="button" data-verdict="wrong">Mark as wrong</button>
-      <button type="button" data-verdict="missing">Mark as missing</button>
-      <button type="button" data-verdict="none">Unmark</button>
+      <button type="button" class="needs-edit" data-verdict="right">Mark as correct</button>
+      <button type="button" class="needs-edit" data-verdict="wrong">Mark as wrong</button>
+      <button type="button" class="needs-edit" data-verdict="missing">Mark as missing</button>
+      <button type="button" class="needs-edit" data-verdict="none">Unmark</button>
     </div>
     <ul id="why" class="steps" aria-label="Explanation" aria-live="polite"></ul>
   </div>`;

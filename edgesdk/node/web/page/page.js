@@ -8,7 +8,7 @@ import { modelLines } from "/model_shares.js";
 import { followPeerCameras, peerProblems, withPeerCameras } from "/peer_cameras.js";
 import { show as showPool, withdraw as withdrawPool } from "/pool.js";
 import { Poller } from "/shared/polling.js";
-import { open } from "/viewer.js";
+import { hasUnsavedChanges, open } from "/viewer.js";
 
 const period = 1000;
 const cards = new Map();
@@ -128,7 +128,7 @@ function showCamera(name, now) {
   card.querySelector(".diagnosis").showFault(["streaming", "standby", "offline"].includes(camera.state) ? "" : camera.reason ?? "");
   card.querySelector(".owner").textContent = now.node ? `on ${now.node}` : "";
   showState(card.querySelector(".state"), camera.state);
-  card.querySelector(".picture").disabled = isAbsent(camera);
+  card.querySelector(".picture").disabled = isAbsent(camera) && !hasUnsavedChanges(name);
   card.querySelector(".facts").textContent = detailsText(name, now);
   const reason = card.querySelector(".reason");
   reason.classList.toggle("quiet", camera.state === "standby" || (camera.state === "streaming" && Boolean(now.is_private)));
@@ -156,6 +156,7 @@ function showCameras() {
   if (cards.has(wanted)) wanted = "";
   document.getElementById("none").hidden = cards.size > 0 || ownStatus.hasPool;
   showProblems(ownStatus.problems ?? []);
+  showSiteState(Object.values(newest.cameras));
 }
 
 // These stand with the peers' problems, beside the cameras that they affect.
@@ -163,7 +164,11 @@ const isBesideCameras = (problem) => ["device", "application"].includes(problem.
 
 function showProblems(ownProblems) {
   const texts = ownProblems.filter(isBesideCameras).map(({ text }) => text[0].toUpperCase() + text.slice(1));
-  showAlerts(document.getElementById("lost"), [...peerProblems(), ...texts]);
+  const warnings = ownProblems.filter((problem) => !isBesideCameras(problem));
+  // A warning about a node of shared cameras also says what its loss means for them.
+  const namedNodes = warnings.filter(({ kind }) => kind === "listed_node").map(({ subject }) => subject);
+  showAlerts(document.getElementById("lost"), [...peerProblems(namedNodes), ...texts]);
+  showAlerts(document.getElementById("warnings"), warnings.map(({ text }) => text), "advice");
 }
 
 function showSinks(sinks) {
@@ -188,33 +193,31 @@ function showStatus(text, tone) {
   Object.assign(document.getElementById("status"), { textContent: text, className: `pill ${tone}` });
 }
 
-const isDown = ({ camera }) => ["connecting", "stalled", "reconnecting"].includes(camera.state);
+const isDown = ({ camera }) => isAbsent(camera) || ["connecting", "stalled", "reconnecting"].includes(camera.state);
 
-// The node's state covers the case that all are down.
-function showDownCameras(cameras) {
+function siteState(cameras) {
+  if (!ownStatus.ready) return ["not ready", "warn"];
+  if (ownStatus.isBlind) return ["not detecting", "bad"];
+  if (cameras.length && cameras.every(isDown)) return ["no camera is streaming", "bad"];
+  const streams = cameras.flatMap((camera) => Object.values(camera.applications));
+  return streams.some((stream) => stream.slow) ? ["falling behind", "warn"] : ["ready", cameras.some(isDown) ? "" : "good"];
+}
+
+// The header speaks of all cameras on the page, also of the peers'.
+function showSiteState(cameras) {
+  showStatus(...siteState(cameras));
   const count = cameras.filter(isDown).length;
   const pill = document.getElementById("down");
   pill.hidden = count === 0 || count === cameras.length;
   pill.textContent = `${count} of ${cameras.length} cameras not streaming`;
 }
 
-function nodeState(now, pool) {
-  if (!now.ready) return ["not ready", "warn"];
-  if (pool?.blind) return ["not detecting", "bad"];
-  const cameras = Object.values(now.cameras);
-  if (cameras.length && cameras.every(isDown)) return ["no camera is streaming", "bad"];
-  const streams = cameras.flatMap((camera) => Object.values(camera.applications));
-  return streams.some((stream) => stream.slow) ? ["falling behind", "warn"] : ["ready", "good"];
-}
-
 function show(now, pool) {
   showPool(now, pool);
-  ownStatus = { ...now, hasPool: pool !== null };
+  ownStatus = { ...now, hasPool: pool !== null, isBlind: Boolean(pool?.blind) };
   document.title = `${now.node} · edgesdk`;
   document.getElementById("node").textContent = now.node;
   document.getElementById("uptime").textContent = `up ${duration(now.seconds)} · edgesdk ${now.version}`;
-  showStatus(...nodeState(now, pool));
-  showDownCameras(Object.values(now.cameras));
   showCameras();
   showSinks(now.sinks);
 }
@@ -223,15 +226,13 @@ async function update() {
   const [now, detection] = await Promise.all(["/cameras", "/pool"].map((path) => readJson(path)));
   if (detection.membership) followPeerCameras(showCameras);
   show(now, detection.pool);
-  const warnings = (now.problems ?? []).filter((problem) => !isBesideCameras(problem));
-  showAlerts(document.getElementById("warnings"), warnings.map(({ text }) => text), "advice");
   return period;
 }
 
-function withdrawStates() {
+function withdrawStates(error) {
   ownStatus = null;
-  showStatus("node not responding", "bad");
-  showDownCameras([]);
+  showStatus(error.isSignedOut ? "signed out" : "node not responding", "bad");
+  document.getElementById("down").hidden = true;
   withdrawPool();
   for (const pill of document.querySelectorAll("#cameras .state, #sinks .pill")) showState(pill, "unknown");
 }

@@ -41,8 +41,7 @@ function summaryOf(preview, query) {
   const objects = `${preview.objects} ${preview.objects === 1 ? "object" : "objects"} since ${localTime(preview.since_ms)}`;
   const about = preview.source === "results" ? "about " : "";
   const { in: inward = 0, out: outward = 0 } = preview.counts;
-  const advice = preview.advice && `\n⚠ It ${preview.advice}.`;
-  if (query.line) return `Of ${objects}, this line would count ${about}${inward} in and ${outward} out.${advice}`;
+  if (query.line) return `Of ${objects}, this line would count ${about}${inward} in and ${outward} out.`;
   return query.zone ? `Of ${objects}, ${about}${inward} would enter this zone.` : `The paths of ${objects}.`;
 }
 
@@ -128,12 +127,16 @@ export class PathPreview {
     const isAnswered = answer && (hasShape ? answer.shape === this.#selected && Object.keys(query).length > 0 : hadPaths);
     let summary = isAnswered ? summaryOf(answer.preview, hasShape ? query : {}) : "Reading the latest tracks…";
     if (!hasShape && !this.#showsPaths) summary = "";
+    // A narrow screen has the advice below the image instead, of which it would cover half.
+    const advice = isAnswered && hasShape && query.line ? answer.preview.advice : "";
+    const isNarrow = matchMedia("(max-width: 40rem)").matches;
+    if (advice && !isNarrow) summary += `\n⚠ It ${advice}.`;
     if (this.#summary.textContent !== summary) this.#summary.textContent = summary;
     this.#summary.setAttribute("aria-busy", String(answer?.body !== this.#body));
     this.#summary.classList.toggle("low", hasShape && (this.#selected?.points ?? []).every(([, y]) => y < 0.5));
     this.#legend.hidden = !this.#showsPaths;
 
-    const texts = [];
+    const texts = advice && isNarrow ? [`This line ${advice}.`] : [];
     const saved = new Map(Object.entries(answer?.preview.saved_advice ?? {}));
     for (const shape of this.#shapes.filter((other) => isLine(other) && other !== this.#selected)) {
       const tried = this.#tried.get(shape);

@@ -55,9 +55,12 @@ function lastSeenText(absent) {
   return absent.last_seen === null ? "" : `Last seen ${timeFormat.format(1000 * absent.last_seen)}.`;
 }
 
-/** Returns the notices about lost nodes, and about cameras that have no tile. */
-export function peerProblems() {
-  const lost = absentNodes.filter((absent) => absent.is_lost && !absent.is_connected);
+/**
+ * Returns the notices about lost nodes, and about cameras that have no tile.
+ * @param {string[]} namedNodes Those that another warning on the page is about.
+ */
+export function peerProblems(namedNodes) {
+  const lost = absentNodes.filter((absent) => absent.is_lost && !absent.is_connected && !namedNodes.includes(absent.node));
   const names = lost.map((absent) => absent.node).join(", ");
   const problems = [];
   if (lost.length === 1) problems.push(`Node ${names} is offline. Check its power and network. ${lastSeenText(lost[0])}`);

@@ -7,7 +7,7 @@ import { PathPreview } from "/path_preview.js";
 import { code, freeName, tomlEntries, watchTable } from "/shape.js";
 import { ShapeBoard } from "/shape_board.js";
 import { askBeforeLeaving } from "/shared/user_work.js";
-import { isComplete, isCounter, isGround, isLine, lacksSides, newCounters, nounOf, problemOf, rowsOf, withChanges } from "/watch_draft.js";
+import { changedMeanings, isComplete, isCounter, isGround, isLine, lacksSides, newCounters, nounOf, problemOf, rowsOf, withChanges } from "/watch_draft.js";
 import { WatchSession } from "/watch_session.js";
 
 /** @typedef {import("/watch_draft.js").Shape} Shape */
@@ -21,6 +21,7 @@ const DRAWING_HINTS = {
   ground: "For speeds, click or tap the four corners of a rectangle on the ground, in order around it.",
 };
 const SIDE_INPUTS = ["side-a", "side-b"];
+const GRIP_PX = 24; // a shape on the image's edge is often grabbed from just outside the dialog
 
 const viewer = /** @type {HTMLDialogElement} */ (document.getElementById("viewer"));
 const part = (/** @type {string} */ selector) => /** @type {HTMLElement} */ (viewer.querySelector(selector));
@@ -43,6 +44,10 @@ let isLive = true;
 
 const unsavedSessions = () => [...sessions.values()].filter((other) => other.hasChanges);
 const savedCounterNames = () => Object.keys({ ...session.params.lines, ...session.params.zones });
+const meaningNotices = () => (isLive ? changedMeanings(session.draft, session.params) : []); // a study is counted again
+
+/** @param {string} camera */
+export const hasUnsavedChanges = (camera) => sessions.get(camera)?.hasChanges ?? false;
 
 /**
  * Opens the live view of a camera. For a study, the caller shows a frame in the dialog's image.
@@ -78,7 +83,7 @@ export function open(name, status) {
 async function save() {
   const target = session;
   board.select(null);
-  await target.save();
+  await target.save(meaningNotices());
   if (target === session && target.hasChanges) snippets.open = true;
 }
 
@@ -190,7 +195,7 @@ function restartNotices() {
 function showSaving() {
   const problem = problemOf(session.draft, session.params) || ("ground" in session.changes ? grid.problem : "");
   const isChanged = session.hasChanges;
-  let message = session.outcome || (isChanged ? ["Unsaved changes.", ...restartNotices()].join(" ") : "");
+  let message = session.outcome || (isChanged ? ["Unsaved changes.", ...restartNotices(), ...meaningNotices()].join(" ") : "");
   if (session.refusal && !session.outcome && (isChanged || session.hasWatch)) {
     message = `Cannot be saved here: ${session.refusal}`;
     snippets.open ||= isChanged;
@@ -296,7 +301,9 @@ image.addEventListener("load", () => {
   part(".frame").style.setProperty("--aspect", String(image.naturalWidth / image.naturalHeight));
 });
 viewer.addEventListener("pointerdown", (event) => {
-  if (event.target === viewer) viewer.close();
+  const { left, right, top, bottom } = viewer.getBoundingClientRect();
+  const distance = Math.max(left - event.x, event.x - right, top - event.y, event.y - bottom);
+  if (event.target === viewer && distance > GRIP_PX) viewer.close();
 });
 viewer.addEventListener("close", () => {
   board.select(null);

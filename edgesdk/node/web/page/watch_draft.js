@@ -129,6 +129,15 @@ function paramsOf(draft) {
 }
 
 /**
+ * Returns equal texts for equal parameters. The order of the shapes in a table means nothing.
+ * @param {unknown} value
+ */
+function textOf(value) {
+  const isTable = value !== null && typeof value === "object" && !Array.isArray(value);
+  return JSON.stringify(value, isTable ? Object.keys(value).sort() : undefined);
+}
+
+/**
  * Returns the parameters in which a draft differs from the saved ones.
  * @param {Draft} draft
  * @param {Params} saved
@@ -137,7 +146,7 @@ function paramsOf(draft) {
 export function changedParams(draft, saved) {
   const before = paramsOf(draftOf(saved));
   const isChanged = (/** @type {[string, unknown]} */ [key, value]) =>
-    Number.isNaN(value) || JSON.stringify(value) !== JSON.stringify(before[key]);
+    Number.isNaN(value) || textOf(value) !== textOf(before[key]);
   return Object.fromEntries(Object.entries(paramsOf(draft)).filter(isChanged));
 }
 
@@ -158,6 +167,22 @@ export function withChanges(params, changes) {
  */
 export function newCounters(draft) {
   return draft.shapes.filter((shape) => isCounter(shape) && isComplete(shape) && shape.savedName !== shape.name.trim());
+}
+
+/**
+ * Returns a sentence for each edit after which the stored figures would mean something else than the new ones.
+ * @param {Draft} draft
+ * @param {Params} saved
+ */
+export function changedMeanings(draft, saved) {
+  const sentences = [];
+  for (const { name, savedName, points } of draft.shapes.filter((shape) => isLine(shape) && isComplete(shape))) {
+    const old = savedName === name.trim() && saved.lines?.[savedName];
+    const along = (/** @type {number} */ axis) => (old[1][axis] - old[0][axis]) * (points[1][axis] - points[0][axis]);
+    if (old && along(0) + along(1) < 0) sentences.push(`The line ${savedName} is reversed from now on. Its earlier counts keep their directions.`);
+  }
+  if (saved.ground?.length && changedParams(draft, saved).ground?.length) sentences.push("The new ground applies from now on. Earlier speeds stay as they were measured.");
+  return sentences;
 }
 
 /**

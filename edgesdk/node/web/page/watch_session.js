@@ -5,7 +5,20 @@ import { Poller } from "/shared/polling.js";
 import { changedParams, draftOf, merge, newCounters, withChanges } from "/watch_draft.js";
 
 /** @typedef {import("/watch_draft.js").Params} Params */
+/** @typedef {{base: Params, edits: Params, notices: string[], failure: string}} Attempt A save that has failed, but may have arrived. */
+/**
+ * Where a session is:
+ *
+ *   editing      The node has all that was sent. Save leads to checking.
+ *   checking     Save reads the node's settings first. That leads to sending, or back to the state before.
+ *   sending      The changes are on their way. That leads to editing, or after an error to unconfirmed.
+ *   unconfirmed  The settings are read until they have the attempt, or until the user saves or discards.
+ *
+ * @typedef {{name: "editing" | "sending", attempt?: undefined} | {name: "checking", attempt?: Attempt} | {name: "unconfirmed", attempt: Attempt}} State
+ */
 
+/** @type {State} */
+const EDITING = { name: "editing" };
 const POLL_MS = 2000;
 const SAVE_TIMEOUT_MS = 180000; // a new class may need another model
 const UNCONFIRMED = "The save is not confirmed yet, and your changes are kept.";
@@ -18,7 +31,6 @@ export class WatchSession {
   refusal = "";
   /** Of the last attempt to save. */
   outcome = "";
-  isSaving = false;
   /** Whether the settings are on display. */
   isOpen = false;
   /** Whether the application is a custom one, which passes the params on to watch. */
@@ -28,12 +40,11 @@ export class WatchSession {
   #revision = "";
   /** Those that no attempt to save has reported yet. @type {string[]} */
   #conflicts = [];
-  /** A save that has failed, but may have arrived. @type {{base: Params, edits: Params, failure: string} | null} */
-  #unconfirmed = null;
+  #state = EDITING;
   #poller = new Poller(async (isCurrent) => {
     await this.#load(isCurrent).catch(() => {}); // the refusal shows the error
     this.#onChange();
-    return this.isOpen || (this.#unconfirmed && this.hasChanges) ? POLL_MS : Infinity;
+    return this.isOpen || (this.#state.name === "unconfirmed" && this.hasChanges) ? POLL_MS : Infinity;
   });
 
   /**
@@ -54,6 +65,10 @@ export class WatchSession {
     this.#onChange = onChange;
   }
 
+  get isSaving() {
+    return this.#state.name === "checking" || this.#state.name === "sending";
+  }
+
   get changes() {
     return changedParams(this.draft, this.params);
   }
@@ -72,29 +87,35 @@ export class WatchSession {
     this.draft = draftOf(this.params);
     this.outcome = "";
     this.#conflicts = [];
-    this.#unconfirmed = null;
+    this.#state = EDITING;
   }
 
-  async save() {
+  /** @param {string[]} notices Are shown once the changes are saved. */
+  async save(notices) {
     this.#poller.stop();
-    this.isSaving = true;
+    this.#state = { name: "checking", attempt: this.#state.attempt };
     this.#onChange();
     try {
       await this.#load();
-      await this.#send();
+      await this.#send(notices);
     } catch (error) {
-      const verdict = this.#unconfirmed ? UNCONFIRMED : "Not saved:";
+      const verdict = this.#state.attempt ? UNCONFIRMED : "Not saved:";
       this.outcome = `${verdict} ${sentence(/** @type {Error} */ (error).message)}`;
     }
-    this.isSaving = false;
+    const { attempt } = this.#state;
+    this.#state = attempt ? { name: "unconfirmed", attempt } : EDITING;
     this.#poller.refreshIn(POLL_MS);
     this.#onChange();
   }
 
-  /** Sends the changes. Throws if they conflict with others that the user has not been told of. */
-  async #send() {
+  /**
+   * Sends the changes. Throws if the node has just refused, or if they conflict with others that the user has not been told of.
+   * @param {string[]} notices
+   */
+  async #send(notices) {
+    if (this.refusal && this.hasChanges) throw new Error(this.refusal); // a frozen node would keep the request for minutes
     const conflicts = new Set(this.#conflicts.splice(0));
-    this.#unconfirmed = null;
+    this.#state = { name: "sending" };
     if (!this.hasChanges) {
       this.outcome = this.refusal ? "" : "Saved."; // with a refusal, the file may have what does not run
       return;
@@ -108,15 +129,15 @@ export class WatchSession {
     const headers = { "Content-Type": "application/json" };
     try {
       const settings = await readJson(this.path, { method: "PUT", headers, body, signal: AbortSignal.timeout(SAVE_TIMEOUT_MS) });
-      this.#confirm(edits, settings.warnings);
+      this.#confirm(edits, [...notices, ...settings.warnings]);
       this.#adopt(settings);
     } catch (error) {
       const failure = sentence(/** @type {Error} */ (error).message);
-      this.#unconfirmed = { base: this.params, edits, failure };
+      this.#state = { name: "checking", attempt: { base: this.params, edits, notices, failure } };
       this.outcome = `${UNCONFIRMED} ${failure}`;
       await this.#load().catch(() => {}); // the poller tries again
-      const wasOvertaken = this.#unconfirmed && !this.refusal && this.#revision !== revision;
-      if (wasOvertaken) await this.#send();
+      const wasOvertaken = this.#state.attempt && !this.refusal && this.#revision !== revision;
+      if (wasOvertaken) await this.#send(notices);
     }
   }
 
@@ -128,12 +149,12 @@ export class WatchSession {
     });
     if (!isCurrent()) return;
 
-    if (this.#unconfirmed) {
-      const { base, edits, failure } = this.#unconfirmed;
+    if (this.#state.attempt) {
+      const { base, edits, notices, failure } = this.#state.attempt;
       const sent = draftOf(withChanges(base, edits));
       const conflicts = merge(sent, base, settings.params);
       const hasArrived = conflicts.length === 0 && Object.keys(changedParams(sent, settings.params)).length === 0;
-      if (hasArrived && !settings.refusal) this.#confirm(edits, []);
+      if (hasArrived && !settings.refusal) this.#confirm(edits, notices);
       else if (this.outcome) this.outcome = `Not saved: ${failure}`; // an edit has cleared it otherwise
     }
     this.#adopt(settings);
@@ -141,15 +162,15 @@ export class WatchSession {
 
   /**
    * @param {Params} edits
-   * @param {string[]} warnings
+   * @param {string[]} notices
    */
-  #confirm(edits, warnings) {
+  #confirm(edits, notices) {
     this.params = withChanges(this.params, edits);
     for (const shape of this.draft.shapes) {
       if (Object.hasOwn(edits[shape.key] ?? {}, shape.name.trim())) shape.savedName = shape.name.trim();
     }
-    this.#unconfirmed = null;
-    this.outcome = this.hasChanges ? "" : ["Saved.", ...warnings].join(" ");
+    this.#state = this.#state.name === "unconfirmed" ? EDITING : { name: this.#state.name };
+    this.outcome = this.hasChanges ? "" : ["Saved.", ...notices].join(" ");
   }
 
   /**
