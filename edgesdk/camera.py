@@ -18,12 +18,12 @@ process per camera. See ``docs/applications/programs-and-scripts.md``.
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import os
 import socket
 import struct
 import threading
+import time
 from typing import Any
 
 import msgspec
@@ -39,7 +39,11 @@ __all__ = ["FrameHeader", "ScriptAnswer", "Video", "open", "save"]
 SOCKET = "EDGESDK_CAMERA"
 """The environment variable that holds the file descriptor of the socket to the node."""
 LENGTH = struct.Struct("<I")
-_AFTER_RELEASE_S = 2.0
+# After release(), a script may save more, fail, or open its video again. It counts as ended once it
+# has a result and has been idle for this long, and in any case before the node's 10 s are over.
+_IDLE_S = 2.0
+_IDLE_CPU_S = 0.05
+_LAST_ANSWER_S = 8.0
 
 
 class FrameHeader(msgspec.Struct, frozen=True, array_like=True):
@@ -70,8 +74,9 @@ class Video:
         self._header: FrameHeader | None = None
         self._next: NDArray[np.uint8] | None = None
         self._fields: dict[str, Any] = {}
-        self._is_released = False
-        self._finishing = threading.Lock()
+        self._received_s = time.monotonic()
+        self._reopened: threading.Event | None = None  # while it is released
+        self._finishing = threading.RLock()
 
     @property
     def time(self) -> float:
@@ -90,20 +95,27 @@ class Video:
         self._prefetch()
         return self._next is not None
 
-    def retrieve(self, image: object = None) -> tuple[bool, NDArray[np.uint8] | None]:
+    def retrieve(
+        self, image: object = None, flag: int = 0
+    ) -> tuple[bool, NDArray[np.uint8] | None]:
         """Returns the frame that :meth:`grab` waited for."""
         return self._next is not None, self._next
 
-    def open(self, *ignored: object) -> bool:
-        """Supports scripts that create an empty ``cv2.VideoCapture()``; the camera is
-        already open.
-        """
+    def open(self, *ignored: object, **keywords: object) -> bool:
+        """Goes on with the next frame after :meth:`release`. The camera is open from the start."""
+        with self._finishing:
+            if self._reopened is not None:
+                self._reopened.set()
+                self._reopened = None
         return self.isOpened()
 
     def isOpened(self) -> bool:
-        return self._connection is not None and not self._is_released
+        return self._connection is not None and self._reopened is None
 
-    def get(self, property: int) -> float:
+    def getBackendName(self) -> str:
+        return "edgesdk"
+
+    def get(self, propId: int) -> float:
         """Returns the frame's width, height, rate, number or time for an OpenCV property id, and 0
         for other properties.
         """
@@ -122,23 +134,32 @@ class Video:
             cv2.CAP_PROP_POS_MSEC: header.utc * 1000,
             cv2.CAP_PROP_FRAME_COUNT: 2**31 - 1,  # there is always a next one
         }
-        return float(properties.get(property, 0))
+        return float(properties.get(propId, 0))
 
-    def set(self, property: int, value: float) -> bool:
+    def set(self, propId: int, value: float) -> bool:
         """Has no effect, because the camera is shared with other applications."""
         return False
 
     def release(self) -> None:
-        """Stops reading frames. If the script has saved nothing for the last one, it may do so in
-        the next 2 s."""
-        if self._fields:
-            self.finish()
-        elif self.isOpened():
-            self._is_released = True
-            atexit.register(self.finish)
-            timer = threading.Timer(_AFTER_RELEASE_S, self.finish)
-            timer.daemon = True
-            timer.start()
+        """Stops reading frames until :meth:`open`. The last frame's result waits for the script's
+        end, unless the script has saved something and is idle for 2 s."""
+        if self.isOpened():
+            self._reopened = threading.Event()
+            threading.Thread(
+                target=self._finish_when_idle, args=[self._reopened], daemon=True
+            ).start()
+
+    def _finish_when_idle(self, reopened: threading.Event) -> None:
+        end_s = self._received_s + _LAST_ANSWER_S
+        while time.monotonic() < end_s:
+            used_s = time.process_time()
+            if reopened.wait(min(_IDLE_S, end_s - time.monotonic())):
+                return
+            if self._fields and time.process_time() - used_s < _IDLE_CPU_S:
+                break
+        with self._finishing:
+            if not reopened.is_set():
+                self.finish()
 
     def save(self, fields: dict[str, Any]) -> None:
         """Adds *fields* to the frame's result."""
@@ -154,12 +175,11 @@ class Video:
 
     def _prefetch(self) -> None:
         """Prefetches the next frame, unless the stream has ended."""
-        if self._is_released:
-            self.finish()
-        if self._next is not None or self._connection is None:
+        if self._next is not None or self._connection is None or self._reopened is not None:
             return
         self._send_answer(ended=False)
         self._next = self._receive_frame()
+        self._received_s = time.monotonic()
         if self._next is None:
             self._connection.close()
             self._connection = None
@@ -192,11 +212,18 @@ class Video:
 _video: Video | None = None
 
 
-def open(*ignored: object) -> Video:
-    """Returns the camera's video. Arguments meant for ``cv2.VideoCapture`` are ignored.
+def open(*ignored: object, **keywords: object) -> Video:
+    """Returns the camera's video, which is open again if it was released. Arguments meant for
+    ``cv2.VideoCapture`` are ignored.
 
     Raises UsageError if the script was not started by edgesdk.
     """
+    video = _only_video()
+    video.open()
+    return video
+
+
+def _only_video() -> Video:
     global _video
     if _video is None:
         number = os.environ.get(SOCKET, "")
@@ -217,17 +244,17 @@ def save(**fields: Any) -> None:
     TypeError.
     """
     storable_fields = {name: _storable(name, value) for name, value in fields.items()}
-    open().save(storable_fields)
+    _only_video().save(storable_fields)
 
 
 def is_saved(name: str) -> bool:
     """Returns whether the result of the most recently read frame has the field *name*."""
-    return name in open()._fields
+    return name in _only_video()._fields
 
 
 def saved_bytes() -> int:
     """Returns the size of the result of the most recently read frame."""
-    return len(msgspec.msgpack.encode(open()._fields))
+    return len(msgspec.msgpack.encode(_only_video()._fields))
 
 
 def finish() -> None:

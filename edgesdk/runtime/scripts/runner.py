@@ -57,6 +57,7 @@ _X32 = 0x40000000  # this bit marks the call numbers of x86-64's 32-bit ABI
 _WINDOW_FUNCTIONS = (
     *("namedWindow", "moveWindow", "resizeWindow", "destroyWindow", "destroyAllWindows"),
     *("setWindowTitle", "setWindowProperty", "setMouseCallback", "setTrackbarPos"),
+    *("setTrackbarMin", "setTrackbarMax", "startWindowThread"),
 )
 
 
@@ -186,28 +187,29 @@ def _replace_video_and_windows(cv2: Any, camera: Any) -> None:
     writes into result fields, since the sandbox has no windows and keeps no files.
     """
 
-    def show(name: str, image: Any) -> None:
-        if image.dtype.kind == "f":  # as OpenCV shows them: 0 is black, 1 is white
-            image = (image.clip(0, 1) * 255).astype("uint8")
-        camera.save(**{name: image})
+    # The parameters have OpenCV's names, since a script may pass them as keywords.
+    def show(winname: str, mat: Any) -> None:
+        if mat.dtype.kind == "f":  # as OpenCV shows them: 0 is black, 1 is white
+            mat = (mat.clip(0, 1) * 255).astype("uint8")
+        camera.save(**{winname: mat})
 
     path_by_name: dict[str, str] = {}
 
-    def write(path: str, image: Any, *rest: Any) -> bool:
+    def write(filename: str, img: Any, params: Any = None) -> bool:
         """Names an image after its file, without the frame's number. Those of further files in that
         frame are numbered, while the result has room for them."""
-        stem = os.path.splitext(os.path.basename(path))[0].strip("0123456789_- ")
+        stem = os.path.splitext(os.path.basename(filename))[0].strip("0123456789_- ")
         first_name = name = stem[:_MAX_IMAGE_NAME] or "picture"
         number = 1
-        while camera.is_saved(name) and path_by_name.get(name) != path:
+        while camera.is_saved(name) and path_by_name.get(name) != filename:
             number += 1
             name = f"{first_name}_{number}"
         if number > 1 and camera.saved_bytes() > _MAX_BYTES_BEFORE_IMAGE:
-            print(f"{path} is not kept, because this frame's result is full", file=sys.stderr)
+            print(f"{filename} is not kept, because this frame's result is full", file=sys.stderr)
             return False
 
-        path_by_name[name] = path
-        show(name, image)
+        path_by_name[name] = filename
+        show(name, img)
         return True
 
     class Writer:
@@ -215,11 +217,11 @@ def _replace_video_and_windows(cv2: Any, camera: Any) -> None:
 
         fourcc = staticmethod(cv2.VideoWriter_fourcc)
 
-        def __init__(self, path: str = "", *rest: Any, **keywords: Any) -> None:
-            self._path = path
+        def __init__(self, filename: str = "", *rest: Any, **keywords: Any) -> None:
+            self._path = filename
 
-        def open(self, path: str, *rest: Any, **keywords: Any) -> bool:
-            self._path = path
+        def open(self, filename: str, *rest: Any, **keywords: Any) -> bool:
+            self._path = filename
             return True
 
         def isOpened(self) -> bool:
@@ -236,7 +238,9 @@ def _replace_video_and_windows(cv2: Any, camera: Any) -> None:
     cv2.imshow = show
     cv2.imwrite = write
     # The video file that the script was written for is neither present nor needed.
-    cv2.samples.findFile = lambda path, *rest, **keywords: cv2.samples.findFileOrKeep(path)
+    cv2.samples.findFile = lambda relative_path, *rest, **keywords: cv2.samples.findFileOrKeep(
+        relative_path
+    )
     _replace_user_input(cv2)
 
 
@@ -244,14 +248,14 @@ def _replace_cascades(cv2: Any) -> None:
     class Cascade(cv2.CascadeClassifier):  # type: ignore[misc]  # cv2 has no types here
         """Finds OpenCV's bundled cascades, regardless of the path in the script."""
 
-        def __init__(self, path: str = "") -> None:
+        def __init__(self, filename: str = "") -> None:
             super().__init__()
-            if path:
-                self.load(path)
+            if filename:
+                self.load(filename)
 
-        def load(self, path: str) -> bool:
-            own = cv2.data.haarcascades + re.split(r"[\\/]", path)[-1]
-            return bool(super().load(path if os.path.exists(path) else own))
+        def load(self, filename: str) -> bool:
+            own = cv2.data.haarcascades + re.split(r"[\\/]", filename)[-1]
+            return bool(super().load(filename if os.path.exists(filename) else own))
 
     cv2.CascadeClassifier = Cascade
 
@@ -266,14 +270,20 @@ def _explain_missing_name(name: str) -> NoReturn:
 def _replace_user_input(cv2: Any) -> None:
     """Makes OpenCV's windows behave as if nobody touched them."""
     positions: dict[str, int] = {}
-    cv2.createTrackbar = lambda name, window, value, *rest: positions.update({name: value or 0})
-    cv2.getTrackbarPos = lambda name, window: positions.get(name, 0)
+
+    def create_trackbar(
+        trackbarName: str, windowName: str, value: int | None, *rest: Any, **keywords: Any
+    ) -> None:
+        positions[trackbarName] = value or 0
+
+    cv2.createTrackbar = create_trackbar
+    cv2.getTrackbarPos = lambda trackbarname, winname: positions.get(trackbarname, 0)
 
     for name in ("waitKey", "waitKeyEx", "pollKey"):
         setattr(cv2, name, lambda delay=0: -1)  # no key was pressed
-    cv2.getWindowProperty = lambda *arguments: 1.0  # nobody closes it
+    cv2.getWindowProperty = lambda *arguments, **keywords: 1.0  # nobody closes it
     for name in _WINDOW_FUNCTIONS:
-        setattr(cv2, name, lambda *arguments: None)
+        setattr(cv2, name, lambda *arguments, **keywords: None)
 
 
 _parse = argparse.ArgumentParser.parse_known_args

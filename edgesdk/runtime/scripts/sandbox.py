@@ -43,6 +43,8 @@ KEEP_OUTPUT = b"# edgesdk: keep-output"
 LAST_OUTPUT = re.compile(r"^.*\.scripts\.sandbox: after frame (\d+): (.*)\n", re.MULTILINE)
 """Matches a log line with output that no result can carry, because the stream has ended. Its
 groups are the capture time of the last frame in UTC microseconds, and the text."""
+LAST_ERROR = re.compile(r"^.*\.scripts\.sandbox: failed after its last frame: (.*)\n", re.MULTILINE)
+"""Matches the log line of a script that has failed once its stream had ended, and its error."""
 
 _log = logging.getLogger(__name__)
 _printing: set[ScriptProcess] = set()  # those that run and keep their output
@@ -250,6 +252,8 @@ class ScriptProcess:
         self._last_frame_us = round(header.utc * 1e6)
         if self.ended and self._keeps_output:
             self._listener.join(_EXIT_S)  # scripts print their summary after releasing the video
+            if self._process.poll():
+                raise self._error(self._last_error())
         if printed := self._take_printed():
             answer.fields.setdefault("stdout", {"type": "log", "text": printed})
         return answer.fields
@@ -355,6 +359,11 @@ class ScriptProcess:
         if self._exit_by is not None:
             for line in self._take_printed().splitlines():
                 _log.warning("after frame %d: %s", self._last_frame_us, line)
+            with suppress(subprocess.TimeoutExpired):
+                if self._process.wait(max(0.0, self._exit_by - time.monotonic())):
+                    _log.warning(
+                        "failed after its last frame: %s", self._exit_reason().splitlines()[0]
+                    )
             self.close()
             self._output.close()
         self._process.wait()
@@ -392,6 +401,9 @@ class ScriptProcess:
     def _last_error(self) -> str:
         """Returns the line that names the script's error, and its traceback."""
         self._listener.join(1.0)
+        return self._exit_reason()
+
+    def _exit_reason(self) -> str:
         text = _printable(self._stderr_tail).strip()
         _, separator, trace = text.rpartition(_TRACEBACK)
         if not separator:

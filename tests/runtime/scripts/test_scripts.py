@@ -85,9 +85,16 @@ raise ValueError("broken")
 
 
 def test_output_after_the_video_is_released_is_kept(tmp_path: Path) -> None:
-    body = f"video.read()\nvideo.release()\nprint('total')\n1 / 0\n{sandbox.KEEP_OUTPUT.decode()}"
-    text = looker(write(tmp_path, body))()["stdout"]["text"]
-    assert (text[:5], text[-16:]) == ("total", "division by zero")
+    body = f"video.read()\nvideo.release()\nprint('total')\n{sandbox.KEEP_OUTPUT.decode()}"
+    assert looker(write(tmp_path, body))()["stdout"]["text"] == "total"
+    with pytest.raises(ProgramError, match=r"(?s)division by zero.*before the error:\ntotal$"):
+        looker(write(tmp_path, f"{body}\n1 / 0", "failing.py"))()
+
+
+def test_a_script_may_pause_before_it_opens_its_video_again(tmp_path: Path) -> None:
+    body = "import time\nvideo.read()\nvideo.release()\ntime.sleep(2.5)\nvideo = camera.open()"
+    look = looker(write(tmp_path, f"{body}{LOOP}    camera.save(looped=True)"))
+    assert ["looped" in look() for _ in range(3)] == [False, True, True]
 
 
 def test_output_after_the_end_of_the_stream_is_logged(
