@@ -19,7 +19,6 @@ from edgesdk.config.paths import CLOCK_FILE
 from edgesdk.errors import HistoryError
 from edgesdk.history.counts.copies import SHARING_FILE
 from edgesdk.history.retention import policy
-from edgesdk.history.retention.clock import DOUBT_NS, SAVE_INTERVAL_NS, ClockRecord, RetentionClock
 from edgesdk.history.retention.deletion_log import log_deletion
 from edgesdk.history.retention.policy import Expiry, FreeSpace, RetentionPlan
 from edgesdk.history.retention.problems import (
@@ -37,6 +36,7 @@ from edgesdk.support.durations import format_period, format_size
 from edgesdk.support.files import write_atomically
 from edgesdk.support.locks import locked_folder
 from edgesdk.support.problems import NodeProblem, OpenProblems
+from edgesdk.support.retention.clock import DOUBT_NS, SAVE_INTERVAL_NS, ClockRecord, RetentionClock
 from edgesdk.support.stores import read_dispensable_document
 from edgesdk.support.time_units import DAY, HOUR, MILLISECOND, SECOND
 

@@ -3,7 +3,7 @@ deletes it.
 
 A node deletes only from folders that it owns, and only by rules that the user set: the periods in
 the folder's mark, and ``free``. Whatever would delete more must last before it does: a later time
-(see :mod:`~edgesdk.history.retention.clock`), a stricter rule, or less free space.
+(see :mod:`~edgesdk.support.retention.clock`), a stricter rule, or less free space.
 """
 
 from __future__ import annotations
@@ -14,14 +14,13 @@ from typing import Literal, NamedTuple
 from msgspec.structs import replace
 
 from edgesdk.config.schema import DEFAULT_RESULTS_NS
-from edgesdk.history.retention.clock import DOUBT_NS, RetentionClock
 from edgesdk.history.store.archive import Hour
 from edgesdk.history.store.marks import FolderMark, PendingRules, RetentionSettings
 from edgesdk.support.durations import DiskSpace
+from edgesdk.support.retention.clock import DOUBT_NS, RetentionClock
+from edgesdk.support.retention.reserve import default_reserve
 from edgesdk.support.time_units import HOUR, SECOND
 
-DEFAULT_FREE_SHARE = 0.05
-MAX_DEFAULT_FREE_BYTES = 5 * 10**9
 FULL_BYTES = 10**9
 """A disk with less is about to refuse writes: 16 cameras at 8 Mbit/s fill this in a minute."""
 
@@ -80,7 +79,7 @@ def free_space(
 ) -> FreeSpace:
     """Judges a disk of *total* bytes by the *configured* rule, and by the settled one in the
     *marks* of the node's folders on it."""
-    default = min(round(DEFAULT_FREE_SHARE * total), MAX_DEFAULT_FREE_BYTES)
+    default = default_reserve(total)
     rules = [configured, *(mark.free.rule for mark in marks if mark.free)]
     amounts = [default if rule is None else rule.of(total) for rule in rules]
     # A rule that was raised on a full disk must help at once, up to the default.

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from edgesdk.history.retention.clock import DOUBT_NS, MAX_USUAL_DOWNTIME_NS, RetentionClock
 from edgesdk.history.retention.policy import FreeSpace, with_pending_rules
 from edgesdk.history.store.archive import Hour
 from edgesdk.history.store.marks import FolderMark, RetentionSettings
 from edgesdk.support.durations import format_period, format_size, format_time
 from edgesdk.support.problems import NodeProblem
+from edgesdk.support.retention.clock import DOUBT_NS, MAX_USUAL_DOWNTIME_NS, RetentionClock
 from edgesdk.support.time_units import DAY
 
 
