@@ -189,6 +189,8 @@ class FrameOutputs(Struct):
         | UnsetType
     ) = UNSET
     node: Annotated[str, Meta(description="The peer that recorded it.")] | UnsetType = UNSET
+    lines_since_ms: dict[str, int] | UnsetType = UNSET
+    classes: list[str] | UnsetType = UNSET
 
 
 class NewAnnotation(Verdict, frozen=True, kw_only=True):
@@ -226,6 +228,7 @@ class Finding(Struct):
 class Tallies(Struct):
     tallies: dict[str, CrossingTally]
     notes: list[str]
+    time_zone: str
 
 
 class QueryRows(QueryResult, frozen=True, kw_only=True):

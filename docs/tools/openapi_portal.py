@@ -46,6 +46,11 @@ class Program(ProgramName):
     may_delete: bool
 
 
+class DoubtfulTags(Struct):
+    tags: list[str]
+    cameras: int
+
+
 class PortalOverview(Struct):
     """`sources` has the number of cameras in each camera list."""
 
@@ -53,6 +58,7 @@ class PortalOverview(Struct):
     demo: bool
     programs: list[Program]
     tiles: MapTiles
+    doubtful_tags: list[DoubtfulTags]
     sources: dict[str, int]
     tags: list[str]
 
@@ -250,6 +256,7 @@ REQUESTS: dict[str, Any] = {
     "POST /api/invitation": sign_in._Acceptance,
     "DELETE /api/cameras": cameras._Selection,
     "POST /api/cameras/{id}": cameras._Edited,
+    "POST /api/tags": cameras._Confirmation,
     "POST /api/tiles": MapTiles,
     "POST /api/imports": ["application/octet-stream", imports._Login],
     "POST /api/programs": "application/octet-stream",
@@ -271,6 +278,7 @@ RESPONSES: dict[str, dict[int, Any]] = {
     "GET /api/cameras/{id}/snapshot.jpg": {200: "image/jpeg"},
     "POST /api/cameras/{id}": {200: Empty},
     "DELETE /api/cameras/{id}": {200: Empty},
+    "POST /api/tags": {200: Empty},
     "POST /api/tiles": {200: Empty},
     "POST /api/imports": {200: ImportReport},
     "DELETE /api/imports": {200: DeletedCount},

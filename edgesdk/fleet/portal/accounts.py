@@ -10,7 +10,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from edgesdk.errors import PortalError
-from edgesdk.fleet.portal.cameras.tags import account_tag, tag_name, tag_names
+from edgesdk.fleet.portal.cameras.tags import account_tag, tag_name
 from edgesdk.fleet.portal.database import Database
 from edgesdk.support.web.passwords import Passwords, check_name, hash_secret
 
@@ -127,7 +127,7 @@ class Accounts(Passwords):
     def tags(self) -> set[str]:
         """Returns the names of the cameras' tags that give a confined account access."""
         rows = self._database.read.execute("SELECT tag FROM user WHERE role != 'admin'")
-        return {name for (tag,) in rows for name in (tag_name(tag), *tag_names(tag))}
+        return {tag_name(tag) for (tag,) in rows if tag}
 
     def describe_all(self) -> list[dict[str, Any]]:
         """Describes all accounts, without secrets."""

@@ -126,6 +126,16 @@ DELETE FROM owner WHERE kind = 'script' AND user IS NULL;
 -- The tag that its owner had at its start.
 ALTER TABLE job ADD COLUMN tag TEXT NOT NULL DEFAULT '';
 """,
+    # Several stored tags may be the words of one, and nothing says which release has stored them.
+    """
+ALTER TABLE camera ADD COLUMN has_doubtful_tags INTEGER NOT NULL DEFAULT 0;
+ALTER TABLE deleted_camera ADD COLUMN has_doubtful_tags INTEGER NOT NULL DEFAULT 0;
+UPDATE camera SET has_doubtful_tags = 1 WHERE instr(tags, ' ');
+UPDATE deleted_camera SET has_doubtful_tags = 1 WHERE instr(tags, ' ');
+CREATE INDEX camera_doubtful ON camera (tags) WHERE has_doubtful_tags;
+UPDATE user SET tag = replace(tag, ' ', char(31));
+UPDATE job SET tag = replace(tag, ' ', char(31));
+""",
 )
 
 

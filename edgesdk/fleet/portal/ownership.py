@@ -101,7 +101,7 @@ class Ownership:
             owner = owner_row and self._accounts.of_id(owner_row[0])
             if owner is None:
                 return owner_row is None  # the admins have it, unless a removed account had
-            return owner.has_role("admin") or tag_name(owner.tag) == tag_name(user.tag)
+            return owner.has_role("admin") or owner.tag == user.tag
 
         return list(filter(is_offered, self._programs.all_programs()))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -12,6 +13,7 @@ from edgesdk.errors import EdgeError, PortalError
 from edgesdk.fleet.portal.accounts import GUEST, Accounts
 from edgesdk.fleet.portal.api import Portal
 from edgesdk.fleet.portal.app import make_portal_app
+from edgesdk.fleet.portal.cameras.doubtful_tags import doubtful_tags
 from edgesdk.fleet.portal.cameras.snapshots import Snapshots
 from edgesdk.fleet.portal.cameras.store import Cameras
 from edgesdk.fleet.portal.database import Database
@@ -25,6 +27,8 @@ from edgesdk.support.locks import locked_file
 from edgesdk.support.web.server import HttpServer
 
 __all__ = ["run_portal"]
+
+_log = logging.getLogger("edgesdk.fleet.portal")
 
 
 @contextmanager
@@ -54,6 +58,11 @@ def run_portal(
         database = Database(folder / "portal.sqlite")
         cameras = Cameras(database)
         accounts = Accounts(database, guest=GUEST if demo else None)
+        if doubtful_tags(database, accounts.tags()):
+            _log.warning(
+                "accounts with a tag do not see cameras with several tags, until an admin has "
+                "confirmed these under Settings"
+            )
         snapshots = Snapshots(cameras)
         jobs = Jobs(database, cameras, portal_programs, folder / "jobs", cluster, launch_settings)
         portal = Portal(accounts, cameras, snapshots, portal_programs, jobs, demo=demo)

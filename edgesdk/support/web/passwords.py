@@ -50,6 +50,12 @@ class Passwords:
         self._database.read.execute("DELETE FROM session WHERE user = ?", [user])
         return secret
 
+    def offer_change(self, user: int) -> str:
+        """Like :meth:`invite`, but the present password lasts until the secret is used."""
+        secret = secrets.token_urlsafe(24)
+        self._change(user, "invitation = ?", hash_secret(secret))
+        return secret
+
     def invite_named(self, name: str) -> str:
         """Like :meth:`invite`, by account name. Raises PortalError if there is no such account."""
         user_row = self._database.read.execute(

@@ -32,7 +32,7 @@ def test_version_3_opens_whole_and_unambiguous_lists_get_their_author(tmp_path: 
         before = [old.execute(f"SELECT * FROM {table}").fetchall() for table in ("user", "camera")]
     read = Database(file).read
     after = [[*map(tuple, read.execute(f"SELECT * FROM {table}"))] for table in ("user", "camera")]
-    assert after == [before[0], [(*row, "unknown") for row in before[1]]]
+    assert after == [before[0], [(*row, "unknown", " " in row[10]) for row in before[1]]]
     assert dict(read.execute("SELECT name, user FROM owner")) == {"schools": 2, "shops": 3}
     assert read.execute("PRAGMA user_version").fetchone()[0] == len(_SCHEMA)
 

@@ -10,6 +10,8 @@ import pytest
 
 from edgesdk.errors import ProgramError
 from edgesdk.fleet.portal.cameras.errors import Reasons
+from edgesdk.fleet.portal.jobs import retention
+from edgesdk.fleet.portal.jobs.final_state import final_state
 from edgesdk.fleet.portal.jobs.process import JobProcess
 from edgesdk.fleet.portal.jobs.results import results_csv
 from edgesdk.fleet.portal.jobs.view import _eta
@@ -152,3 +154,53 @@ def test_a_script_keeps_its_one_image_and_then_fails_for_good(demo_portal):
     assert "secret" not in json.dumps(job)
     assert job["has_images"]
     assert author.get("/api/jobs/1/newest/1/in%2Fout.jpg").is_success
+
+
+LOOP = "while (frame := video.read()[1]) is not None:\n    cv2.imshow(winname='all', mat=frame)\n"
+SCRIPTS = {
+    "ValueError: late": f"{LOOP}video.release()\nraise ValueError('late')",
+    "exited with code 3": "cv2.imshow('one', video.read()[1])\nvideo.release()\nsys.exit(3)",
+    "": "video.read()\nvideo.release()\ncv2.namedWindow('all', flags=0)\n"
+    f"video = cv2.VideoCapture(0, apiPreference=cv2.CAP_ANY)\n{LOOP}"
+    "    cv2.imwrite(filename='still.jpg', img=frame)\nvideo.release()",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("error", SCRIPTS)
+def test_a_job_is_done_only_if_its_script_never_failed(demo_portal, error):
+    try:
+        check_sandbox()
+    except ProgramError as refusal:
+        pytest.skip(f"scripts need bubblewrap: {refusal}")
+    author = demo_portal.client("author")
+    script = f"import sys, cv2\nvideo = cv2.VideoCapture(0)\n{SCRIPTS[error]}\n"
+    author.post("/api/programs?name=mine", content=script).raise_for_status()
+    author.post("/api/jobs", json={"program": "mine", "cameras": [1], "fps": 2, "seconds": 5})
+
+    def job():
+        return author.get("/api/jobs/1").json()
+
+    wait_for(lambda: job()["ended"] and job()["state"] != "stopping", "its end", every=0.2)
+    assert job()["state"] == ("failed" if error else "done")
+    assert error in job()["reason"]
+    assert error or job()["shown"][0]["pictures"] == ["all", "still"]
+
+
+def test_an_interrupted_job_says_for_how_long(tmp_path):
+    file = write_results(tmp_path, [0, 1, 46, 47], {"output": {}})
+    file.write_text(file.read_text().replace('"sequence": 4', '"incarnation": 2, "sequence": 4'))
+    process = JobProcess(tmp_path)
+    process.frame_counter.fps = 1
+    assert final_state({}, process) == ("done", "it was interrupted, so 44 s have no results")
+
+
+def test_results_expire_with_time_but_not_with_a_wrong_clock(tmp_path, monkeypatch):
+    def expired_at(day):
+        monkeypatch.setattr(retention.time, "time_ns", lambda: (20_000 + day) * 86_400 * 10**9)
+        ages = retention.ResultAges(tmp_path / "clock.json")
+        ages.observe_clock()
+        return ages.expired([(1, 20_000 * 86_400.0)])
+
+    days = 0, 365, 1, 10, 20, 29, 32, 34
+    assert [day for day in days if expired_at(day)] == [34]

@@ -8,6 +8,7 @@ import pytest
 
 from edgesdk.errors import PortalError
 from edgesdk.fleet.portal.accounts import Accounts
+from edgesdk.fleet.portal.cameras.doubtful_tags import confirm_tags, doubtful_tags
 from edgesdk.fleet.portal.cameras.snapshots import Snapshots
 from edgesdk.fleet.portal.cameras.store import Cameras
 from edgesdk.fleet.portal.database import _SCHEMA, Database
@@ -84,13 +85,14 @@ def test_the_migration_keeps_words_that_are_tags_by_themselves(tmp_path):
     cameras = ["north;outdoor", "south;outdoor", "north;south;outdoor", "south;gate"]
     accounts = ["north", "south", "north south", "south outdoor", 'a "quoted" tag']
     database = migrated(tmp_path, cameras, accounts)
+    confirm_tags(database, None, are_separate=True)
     assert list(seen_by_name(database).values()) == [[1, 3], [2, 3, 4], [3], [2, 3], []]
 
 
 def test_no_account_of_an_earlier_release_gains_a_camera(tmp_path):
     tags = ["Acme", "Acme Rivals", "Acme_Rivals", "Rivals", "acme", "north, south", "north"]
     database = migrated(tmp_path, TAGS, tags)
-    assert list(seen_by_name(database).values()) == [[1], [2], [], [], [], [], [3]]
+    assert list(seen_by_name(database).values()) == [[1], [2], [], [], [], [], []]
     assert [one["id"] for one in Cameras(database).find({"q": "rivals"})] == [2]
     assert not database.read.execute("SELECT * FROM owner").fetchall()
     store(Cameras(database))
@@ -192,3 +194,64 @@ def test_columns_with_credentials_complete_the_addresses():
         ("rtsp://three.invalid/1", ""),
     ]
     assert "p@ss" not in f"{listed.notes}{listed.examples}"
+
+
+def test_words_that_may_be_one_tag_hide_their_camera_until_an_admin_decides(tmp_path):
+    database = migrated(tmp_path, ["Acme", "Acme Rivals", "Acme gate", "Acme yard"], ["Acme"])
+    assert seen_by_name(database) == {"0": [1]}
+    assert len(doubtful_tags(database, {"Acme"})) == 3
+
+    confirm_tags(database, ["Acme", "Rivals"], are_separate=False)
+    confirm_tags(database, ["Acme", "gate"], are_separate=True)
+    Cameras(database).edit(4, {"tags": "Acme yard"})
+    assert seen_by_name(database) == {"0": [1, 3, 4]}
+    assert Cameras(database).find({"tag": "Acme Rivals"})[0]["id"] == 2
+    assert doubtful_tags(database, {"Acme"}) == []
+
+
+def test_a_filter_by_a_tag_with_a_blank_finds_no_two_tags(tmp_path):
+    cameras = Cameras(Database(tmp_path / "portal.sqlite"))
+    store(cameras, [ROWS[1], {**ROWS[0], "tags": "Acme, Rivals"}])
+    assert [one["tags"] for one in cameras.find({"tag": "Acme Rivals"})] == [["Acme Rivals"]]
+
+
+@pytest.mark.slow
+def test_no_import_erases_tags_unasked(portal):
+    admin = portal.client("admin")
+
+    def tags_after(rows, options=""):
+        admin.post(f"/api/imports?source=list&store=1{options}", content=rows).raise_for_status()
+        return admin.get("/api/cameras").json()["cameras"][0]["tags"]
+
+    url = "http://camera.invalid/1.jpg"
+    assert tags_after(f"url,Customer\n{url},Acme\n", "&column.tags=Customer") == ["Acme"]
+    assert tags_after(f"url,Customer\n{url},Globex\n") == ["Globex"]
+    assert tags_after(f"url,name\n{url},Gate\n") == ["Globex"]
+    assert tags_after(f"url,name\n{url},Gate\n", "&unset=tags") == []
+
+
+@pytest.mark.slow
+def test_a_customer_sees_no_job_of_another_on_a_camera_of_both(portal):
+    store(portal.parts.cameras)
+    admin = portal.client("admin")
+    north, south = sign_up(portal, "n", "runner", "north"), sign_up(portal, "s", "runner", "south")
+    colleague = sign_up(portal, "c", "viewer", "north")
+    theirs, common = (add_job(portal, id_of(one), "done", 3) for one in (north, admin))
+
+    def seen_by(client):
+        return [job["id"] for job in client.get("/api/jobs").json()["jobs"]]
+
+    assert (seen_by(south), seen_by(colleague)) == ([common], [common, theirs])
+    for path in ("", "/results.csv"):
+        assert south.get(f"/api/jobs/{theirs}{path}").status_code == 404
+
+
+@pytest.mark.slow
+def test_an_admins_own_link_ends_the_password_only_when_it_is_used(portal):
+    admin = portal.client("admin")
+    secret = admin.post(f"/api/users/{id_of(admin)}/invitation").json()["invitation"]
+    assert admin.get("/api/users").is_success
+    login = {"name": "admin", "password": "p" * 10}
+    assert portal.client().post("/api/login", json=login).is_success
+    admin.post("/api/invitation", json={"invitation": secret, "password": "q" * 10})
+    assert portal.client().post("/api/login", json=login).status_code == 403

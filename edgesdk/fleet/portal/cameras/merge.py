@@ -39,9 +39,14 @@ class ListMerge:
 
 
 def merge(
-    stored: Sequence[StoredCamera], imported: Sequence[ListedCamera], *, overwrite: bool = False
+    stored: Sequence[StoredCamera],
+    imported: Sequence[ListedCamera],
+    *,
+    overwrite: bool = False,
+    keeps_tags: bool = False,
 ) -> ListMerge:
-    """Matches cameras as :func:`_matches` does. With *overwrite*, the list replaces all edits."""
+    """Matches cameras as :func:`_matches` does. With *overwrite*, the list replaces all edits. If
+    it *keeps_tags*, the stored cameras do not get those of the list."""
     matches, missing = _matches(stored, imported)
     result = ListMerge(missing=missing)
     for camera, row in zip(imported, matches, strict=True):
@@ -53,6 +58,8 @@ def merge(
         merged = replace(camera, **edited_values) if edited_values else camera
         if edited_values and merged != camera:
             result.kept += 1
+        if keeps_tags and merged.tags != row["tags"]:
+            merged = replace(merged, tags=row["tags"])
         result.matched.append((row, merged, " ".join(edited)))
     return result
 

@@ -15,7 +15,7 @@ from edgesdk.errors import PortalError
 from edgesdk.fleet.portal.cameras.addresses import public_name, public_origin
 from edgesdk.fleet.portal.cameras.errors import LOCAL, Reasons, camera_error, without_addresses
 from edgesdk.fleet.portal.cameras.merge import EDITABLE, ListMerge, merge
-from edgesdk.fleet.portal.cameras.tags import HAS_TAG_SQL, tag_names, tag_patterns
+from edgesdk.fleet.portal.cameras.tags import HAS_TAG_SQL, stored_tag, tag_names
 from edgesdk.fleet.portal.database import Database
 from edgesdk.fleet.portal.jobs.rows import ACTIVE
 from edgesdk.fleet.portal.lists.listed import CameraList, ListedCamera
@@ -44,8 +44,8 @@ _TEXT_SEARCH_SQL = "id IN (SELECT rowid FROM camera_text WHERE camera_text MATCH
 
 
 class Cameras:
-    """Reads and updates the camera database. With a *tag*, cameras that lack it are hidden.
-    Thread-safe.
+    """Reads and updates the camera database. With a *tag*, cameras that lack it are hidden, and so
+    are those with doubtful tags. Thread-safe.
     """
 
     def __init__(self, database: Database, tag: str = "") -> None:
@@ -72,16 +72,17 @@ class Cameras:
         """Returns whether a camera of the list *source* is hidden."""
         return not self.are_visible(self.of_source(source))
 
-    def are_visible(self, cameras: Iterable[int]) -> bool:
-        """Returns whether none of *cameras* is hidden. A deleted one is judged by its last tags."""
+    def are_visible(self, cameras: Iterable[int], *, once_confirmed: bool = False) -> bool:
+        """Returns whether none of *cameras* is hidden, now or *once_confirmed* as they are. A
+        deleted one is judged by its last tags."""
         if not self._tag:
             return True
         camera_ids = set(cameras)
         (visible,) = self._database.read.execute(
-            "SELECT count(*) FROM (SELECT id, tags FROM camera UNION ALL "
-            f"SELECT id, tags FROM deleted_camera) WHERE id IN {_IDS} "
-            f"AND {HAS_TAG_SQL}",
-            [json.dumps([*camera_ids]), *tag_patterns(self._tag)],
+            "SELECT count(*) FROM (SELECT id, tags, has_doubtful_tags FROM camera UNION ALL "
+            f"SELECT id, tags, has_doubtful_tags FROM deleted_camera) WHERE id IN {_IDS} "
+            f"AND {HAS_TAG_SQL} AND (? OR NOT has_doubtful_tags)",
+            [json.dumps([*camera_ids]), self._tag, once_confirmed],
         ).fetchone()
         return bool(visible == len(camera_ids))
 
@@ -108,6 +109,10 @@ class Cameras:
             _release_reused_keys(connection, plan, {camera.key for camera in camera_list.cameras})
             changed_count, readdressed_cameras = _update_matched(connection, plan, source, trusted)
             _insert_new(connection, new_cameras, source, trusted)
+            connection.execute(
+                "INSERT OR REPLACE INTO setting VALUES (?, ?)",
+                [f"columns of {source}", json.dumps(camera_list.assigned)],
+            )
             connection.executemany(
                 "INSERT OR REPLACE INTO address (camera, uri, snapshot) VALUES (?, ?, ?)",
                 (
@@ -128,6 +133,14 @@ class Cameras:
                 f"UPDATE camera SET state = {_NEW}, check_at = 0 WHERE id = ?",
                 ((row["id"],) for row, _, _ in plan.matched if row["state"] == _GONE),
             )
+            connection.executemany(
+                "UPDATE camera SET has_doubtful_tags = 0 WHERE id = ?",
+                (
+                    (row["id"],)
+                    for row, _, edited in plan.matched
+                    if row["has_doubtful_tags"] and camera_list.states_tags and "tags" not in edited
+                ),
+            )
             connection.execute("INSERT INTO camera_text (camera_text) VALUES ('rebuild')")
 
         self.refresh_points()
@@ -145,7 +158,12 @@ class Cameras:
             "WHERE source = ?",
             [source],
         )
-        return merge(stored.fetchall(), camera_list.cameras, overwrite=overwrite)
+        return merge(
+            stored.fetchall(),
+            camera_list.cameras,
+            overwrite=overwrite,
+            keeps_tags=not camera_list.states_tags,
+        )
 
     def delete(self, cameras: Iterable[int]) -> int:
         """Deletes those of *cameras* that exist, with their addresses, and returns their number.
@@ -170,15 +188,22 @@ class Cameras:
             )
             # Keep what the finished jobs still need.
             labels = connection.execute(
-                "SELECT id, name, lat, lon, tags, uri FROM camera JOIN address ON camera = id "
+                "SELECT id, name, lat, lon, tags, uri, has_doubtful_tags FROM camera "
+                "JOIN address ON camera = id "
                 f"WHERE id IN {_IDS} AND id IN (SELECT used.value {from_job_cameras} NOT hidden)",
                 ids_parameter,
             ).fetchall()
             connection.executemany(
-                "INSERT INTO deleted_camera VALUES (?, ?, ?, ?, ?, ?)",
+                "INSERT INTO deleted_camera VALUES (?, ?, ?, ?, ?, ?, ?)",
                 (
-                    (id_, public_name(name, uri), lat, lon, tags, uri.lower().startswith(LOCAL))
-                    for id_, name, lat, lon, tags, uri in labels
+                    (
+                        id_,
+                        public_name(name, uri),
+                        *facts,
+                        uri.lower().startswith(LOCAL),
+                        is_doubtful,
+                    )
+                    for id_, name, *facts, uri, is_doubtful in labels
                 ),
             )
 
@@ -200,6 +225,12 @@ class Cameras:
         """Returns ``id``, ``name``, ``lat``, ``lon`` and ``local`` of a job's deleted cameras."""
         query = f"SELECT * FROM deleted_camera WHERE id IN {_IDS}"
         return self._database.read.execute(query, [json.dumps(cameras)]).fetchall()
+
+    def assigned_columns(self, source: str) -> dict[str, str | None]:
+        """Returns the columns that a user has assigned to fields when *source* was imported."""
+        query = "SELECT value FROM setting WHERE name = ? AND ? IN (SELECT source FROM camera)"
+        row = self._database.read.execute(query, [f"columns of {source}", source]).fetchone()
+        return dict(json.loads(row[0])) if row else {}
 
     def is_trusted(self, source: str) -> bool:
         """Returns whether an admin has stored cameras of *source*."""
@@ -297,6 +328,7 @@ class Cameras:
             if (new_values["lat"] is None) != (new_values["lon"] is None):
                 raise PortalError("a position needs both a latitude and a longitude")
             new_values["edited"] = " ".join(sorted(edited))
+            new_values["has_doubtful_tags"] = row["has_doubtful_tags"] and "tags" not in fields
 
             assignments = ", ".join(f"{column} = ?" for column in new_values)
             connection.execute(
@@ -472,7 +504,9 @@ def _where_clause(query: Mapping[str, str], required_tag: str) -> tuple[str, lis
     for tag in filter(None, (query.get("tag"), required_tag)):
         # Cameras share few distinct values, which are searched instead of every camera's tags.
         distinct_tags = "(SELECT DISTINCT tags FROM camera LIMIT -1)"
-        add(f"tags IN (SELECT tags FROM {distinct_tags} WHERE {HAS_TAG_SQL})", *tag_patterns(tag))
+        add(f"tags IN (SELECT tags FROM {distinct_tags} WHERE {HAS_TAG_SQL})", stored_tag(tag))
+    if required_tag:
+        add("NOT has_doubtful_tags")
 
     if query.get("height"):
         add("height >= ?", _integer(query["height"], "height"))

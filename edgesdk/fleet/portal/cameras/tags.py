@@ -1,8 +1,7 @@
 """Converts tags, which decide who sees a camera, to and from their stored form. Pure.
 
 A camera's stored tags are separated by blanks, so a blank inside a tag is stored as a control
-character. Releases up to 0.10 split a camera's tags at every blank, and left the blanks in an
-account's tag, which then matched consecutive words. The database's migration joins those words.
+character. Releases up to 0.10 split a camera's tags at every blank; see :mod:`.doubtful_tags`.
 """
 
 from __future__ import annotations
@@ -16,8 +15,8 @@ from edgesdk.errors import PortalError
 _BLANK = "\x1f"
 _SEPARATOR = re.compile(r"[,;|\r\n]")
 
-HAS_TAG_SQL = "(instr(' ' || tags || ' ', ?) OR instr(' ' || tags || ' ', ?))"
-"""The condition that a camera has a tag. Its parameters are :func:`tag_patterns`."""
+HAS_TAG_SQL = "instr(' ' || tags || ' ', ' ' || ? || ' ')"
+"""The condition that a camera has a tag. Its parameter is the :func:`stored_tag`."""
 
 
 def stored_tags(text: str) -> str:
@@ -39,11 +38,6 @@ def tag_names(stored: str) -> list[str]:
 def tag_name(stored: str) -> str:
     """Returns one *stored* tag as users see it."""
     return stored.replace(_BLANK, " ")
-
-
-def tag_patterns(tag: str) -> tuple[str, str]:
-    """Returns the parameters of :data:`HAS_TAG_SQL` for an account's or a filter's *tag*."""
-    return f" {tag} ", f" {stored_tag(tag)} "
 
 
 def is_swallowed(name: str, stored: str) -> bool:

@@ -19,6 +19,7 @@ from typing import Any
 
 import msgspec
 
+from edgesdk.fleet.portal.cameras.errors import is_script_error
 from edgesdk.support.files import GrowingFile
 from edgesdk.support.web.spreadsheet import csv_chunks
 
@@ -92,6 +93,8 @@ class CameraProgress:
     frames: the number of records by state.
     held: the frames that arrived and were due between records. A gate has held them.
     failure: the reason, if the program failed on the last frame that it got.
+    script_error: the first reason for which its script has failed.
+    missed_s: the time for which it had no frames, between two connections or processes.
     """
 
     first_s: float
@@ -99,19 +102,27 @@ class CameraProgress:
     frames: Counter[str] = field(default_factory=Counter)
     held: int = 0
     failure: str = ""
+    script_error: str = ""
+    missed_s: float = 0.0
     _previous: _FinalState | None = None
 
     def add(self, record: _FinalState, fps: float) -> None:
         time_s = record.captured.utc_ns / 1e9
-        if self._previous is not None and self._previous.incarnation == record.incarnation:
-            arrived = record.sequence - self._previous.sequence
+        previous = self._previous
+        is_continued = previous is not None and previous.incarnation == record.incarnation
+        if previous is not None and is_continued and previous.sequence <= record.sequence:
+            arrived = record.sequence - previous.sequence
             due = int((time_s - self.last_s) * fps + _JITTER)
             self.held += max(0, min(arrived, due) - 1)
+        elif previous is not None and fps:
+            self.missed_s += max(0.0, time_s - self.last_s - 1 / fps)
         self._previous = record
         self.last_s = max(self.last_s, time_s)
         self.frames[record.state] += 1
         if record.state != "dropped":
             self.failure = (record.reason or "") if record.state == "failed" else ""
+        if not self.script_error and is_script_error(self.failure):
+            self.script_error = self.failure
 
 
 class FrameCounter:

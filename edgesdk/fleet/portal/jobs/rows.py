@@ -9,7 +9,7 @@ from typing import Any
 from edgesdk.support.model_references import is_address
 from edgesdk.support.redaction import redact_url
 
-__all__ = ["ACTIVE", "RETENTION_S", "described", "described_without_results"]
+__all__ = ["ACTIVE", "RETENTION_S", "described", "described_without_results", "is_of_others"]
 
 ACTIVE = ("starting", "running", "stopping")
 """States of a job whose process should be running or is stopping."""
@@ -27,6 +27,17 @@ def _redacted(table: dict[str, Any]) -> dict[str, Any]:
         return redact_url(value) if isinstance(value, str) and is_address(value) else value
 
     return {key: redacted(value) for key, value in table.items()}
+
+
+def is_of_others(row: sqlite3.Row, user: int | None, tag: str) -> bool:
+    """Returns whether the job *row* may be another customer's, for the account *user* with *tag*.
+
+    Jobs of admins and of accounts without a tag are no customer's. A removed account may have been
+    one, since releases up to 0.10 stored no tag with a job.
+    """
+    if not tag or row["user"] == user:
+        return False
+    return (row["tag"] or row["owner_tag"]) not in ("", tag)
 
 
 def described(row: sqlite3.Row) -> dict[str, Any]:

@@ -12,7 +12,7 @@ import shutil
 import sqlite3
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -26,13 +26,19 @@ from edgesdk.fleet.portal.cameras.fetch import with_option
 from edgesdk.fleet.portal.cameras.store import Cameras
 from edgesdk.fleet.portal.database import Database
 from edgesdk.fleet.portal.jobs.estimate import JobEstimate, assumed, estimate, listed_machines
+from edgesdk.fleet.portal.jobs.final_state import final_state
 from edgesdk.fleet.portal.jobs.needs import ProgramNeeds
 from edgesdk.fleet.portal.jobs.on_cluster import ClusterJob, JobCluster
 from edgesdk.fleet.portal.jobs.on_launched_machines import LaunchedJob, LaunchSettings
 from edgesdk.fleet.portal.jobs.process import JobOutcome, JobProcess
 from edgesdk.fleet.portal.jobs.quotas import check_account, check_budget, check_capacity
-from edgesdk.fleet.portal.jobs.results import failures, newest
-from edgesdk.fleet.portal.jobs.rows import ACTIVE, RETENTION_S, described, described_without_results
+from edgesdk.fleet.portal.jobs.retention import ResultAges, lacks_reserve
+from edgesdk.fleet.portal.jobs.rows import (
+    ACTIVE,
+    described,
+    described_without_results,
+    is_of_others,
+)
 from edgesdk.fleet.portal.programs import Programs
 from edgesdk.planner.prices import builtin_prices
 from edgesdk.runtime.scripts.application import has_given_up
@@ -52,7 +58,10 @@ _CONNECT_S = 60.0  # a camera without a result after this long does not keep a f
 _KILL_AFTER_S = 15.0  # for a job that was asked to stop
 _FIRST_RESULT_TIMEOUT_S = 1800.0  # instances are terminated after this long without a result
 _CLEANUP_INTERVAL_S = 3600
-_MIN_FREE_DISK_SHARE = 0.05
+_WITH_OWNERS = (
+    "SELECT job.*, name AS owner, CASE role WHEN 'admin' THEN '' ELSE user.tag END AS owner_tag "
+    "FROM job LEFT JOIN user ON user.id = user"
+)
 _SNAPSHOT_FPS = 1.0  # up to this rate, poll the snapshot URL if the camera has one
 
 
@@ -107,6 +116,7 @@ class Jobs:
         self._lock = threading.Lock()
         self._adding = threading.Lock()
         self._next_cleanup_s = 0.0
+        self._ages = ResultAges(folder.with_name("clock.json"))
         self._loop = BackgroundLoop("job supervisor", self._supervise, _POLL_S)
 
     def start(self) -> None:
@@ -115,6 +125,7 @@ class Jobs:
     def close(self, *, end_jobs: bool = False) -> None:
         """Stops the supervisor thread. Jobs keep running unless *end_jobs* is true."""
         self._loop.stop(timeout_s=None)
+        self._ages.save()
         if end_jobs:
             processes = [self.process(row["id"]) for row in self._active()]
             for process in processes:
@@ -222,13 +233,11 @@ class Jobs:
         with self._database.write() as connection:
             connection.execute("UPDATE job SET hidden = 1 WHERE id = ?", [job])
             self.stop(job)
-        self._delete_expired_files()
+        self._delete_files()
 
     def row(self, job: int) -> sqlite3.Row:
         """Returns the row of *job*. Raises PortalError where there is none."""
-        query = (
-            "SELECT job.*, name AS owner FROM job LEFT JOIN user ON user.id = user WHERE job.id = ?"
-        )
+        query = f"{_WITH_OWNERS} WHERE job.id = ?"
         job_row: sqlite3.Row | None = self._database.read.execute(query, [job]).fetchone()
         if job_row is None:
             raise PortalError(f"there is no job {job}", status=404)
@@ -238,21 +247,20 @@ class Jobs:
         self, cameras: Cameras, *, user: int | None = None, admin: bool = False
     ) -> list[dict[str, Any]]:
         """Describes the latest 200 jobs, the latest 200 of the account *user*, and the active
-        ones, except those on cameras that *cameras* hides. If such a camera has lost the tag under
-        which the user started the job, the job's state is still described.
+        ones, except other customers', and those on cameras that *cameras* hides. If such a camera
+        has lost the tag under which the user started the job, its state is still described.
 
         admin: include the details of camera errors.
         """
-        rows = self._database.read.execute(
-            "SELECT job.*, name AS owner FROM job LEFT JOIN user ON user.id = user "
-            "WHERE NOT hidden ORDER BY job.id DESC"
-        )
+        rows = self._database.read.execute(f"{_WITH_OWNERS} WHERE NOT hidden ORDER BY job.id DESC")
         jobs: list[dict[str, Any]] = []
         own_count = 0
         for row in rows:
             is_own = row["user"] == user
             position = own_count if is_own else len(jobs)
             if position >= _MAX_LISTED and row["state"] not in ACTIVE:
+                continue
+            if is_of_others(row, user, cameras.tag):
                 continue
             camera_ids = json.loads(row["cameras"])
             if cameras.are_visible(camera_ids):
@@ -295,12 +303,14 @@ class Jobs:
         return self._database.read.execute(query).fetchall()
 
     def _supervise(self) -> None:
+        self._ages.observe_clock()
         for row in self._active():
             self._advance_or_fail(row)
         if self._cluster is not None:
             self._cluster.start()  # any earlier, it would stop the running jobs as leftovers
         if loop_time() > self._next_cleanup_s:
-            self._delete_expired_files()
+            query = f"SELECT id, ended FROM job WHERE ended AND state NOT IN {(*ACTIVE, 'deleted')}"
+            self._delete_files(self._ages.expired(self._database.read.execute(query)))
             self._next_cleanup_s = loop_time() + _CLEANUP_INTERVAL_S
 
     def _advance_or_fail(self, row: sqlite3.Row) -> None:
@@ -338,7 +348,8 @@ class Jobs:
         owner = self._accounts.of_id(row["user"])
         if owner is None or not owner.tag:
             return False
-        return not self._cameras.tagged(owner.tag).are_visible(json.loads(row["cameras"]))
+        cameras = self._cameras.tagged(owner.tag)  # a doubt only withholds the results
+        return not cameras.are_visible(json.loads(row["cameras"]), once_confirmed=True)
 
     def _advance_running(self, row: sqlite3.Row, process: JobProcess, now: float) -> None:
         job = row["id"]
@@ -353,7 +364,7 @@ class Jobs:
                     "the cameras"
                 )
                 self._set(job, state="stopping", ended=now, reason=message)
-        elif _is_full(self._folder):
+        elif lacks_reserve(self._folder):
             message = "the disk is nearly full: download the results and free some space"
             self._set(job, state="stopping", ended=now, reason=message)
         elif failure := _lasting_failure(row, process, now):
@@ -368,8 +379,7 @@ class Jobs:
         if outcome.error:
             self._end(job, "failed", outcome.error)
         elif outcome.is_complete and _ran_to_its_end(row, outcome, process.ended_at()):
-            # Judge by all results: after a restart, this run may have covered only a second.
-            self._end(job, *_final_state(newest(process.results)))
+            self._end(job, *final_state(row, process))
         elif row["on_nodes"]:
             # The nodes kept running it while the portal was down.
             self._start_process(row, process, now)
@@ -408,7 +418,7 @@ class Jobs:
         message = (reason if is_script_error(reason) else without_addresses(reason))[:1000]
         spent = self.process(job).spent()
         self._set(job, state=state, reason=message, ended=time.time(), rented_usd=spent)
-        self._delete_expired_files()  # it may have been deleted while it ran
+        self._delete_files()  # it may have been deleted while it ran
 
     def _set(self, job: int, **fields: object) -> None:
         assignments = ", ".join(f"{name} = ?" for name in fields)
@@ -417,12 +427,12 @@ class Jobs:
         query = f"UPDATE job SET {assignments} WHERE id = ?{condition}"
         self._database.read.execute(query, [*fields.values(), job])
 
-    def _delete_expired_files(self) -> None:
-        """Deletes the files of ended jobs that were deleted or are past their retention period."""
+    def _delete_files(self, expired: Sequence[int] = ()) -> None:
+        """Deletes the files of the *expired* jobs, and of ended ones that a user has deleted."""
         rows = self._database.read.execute(
-            f"SELECT id, hidden, ended FROM job WHERE (hidden OR ended < ?) "
-            f"AND state NOT IN {(*ACTIVE, 'deleted')}",
-            [time.time() - RETENTION_S],
+            "SELECT id, hidden, ended FROM job WHERE (hidden OR id IN (SELECT value FROM "
+            f"json_each(?))) AND state NOT IN {(*ACTIVE, 'deleted')}",
+            [json.dumps(expired)],
         ).fetchall()
         for job, hidden, ended in rows:
             shutil.rmtree(self._folder / str(job), ignore_errors=True)
@@ -450,16 +460,6 @@ def _lasting_failure(row: sqlite3.Row, process: JobProcess, now: float) -> str:
     return reasons[0] if is_lasting else ""
 
 
-def _final_state(last_records: Sequence[Mapping[str, Any]]) -> tuple[str, str]:
-    """Returns the final state and reason of a completed job, from its *last_records*."""
-    if any(record["outputs"] for record in last_records):
-        return "done", ""
-    if not last_records:
-        return "failed", "no camera delivered a frame"
-    too_late = "no frame was processed in time: choose fewer cameras or a lower frame rate"
-    return "failed", next(iter(failures(last_records).values()), too_late)
-
-
 def _source_uri(uri: str, snapshot: str, trusted: bool, fps: float) -> str:
     """Returns the source URI for a camera at *fps*, preferring the snapshot URL at low rates. A
     camera that is not trusted may not resolve to a private network.
@@ -468,9 +468,3 @@ def _source_uri(uri: str, snapshot: str, trusted: bool, fps: float) -> str:
     if address.startswith(("http://", "https://")) and "edge.interval=" not in address:
         address = with_option(address, f"interval={max(0.03, 1 / fps):.3f}s")
     return address if trusted else with_option(address, "private=0")
-
-
-def _is_full(folder: Path) -> bool:
-    """Returns whether the disk is too full for more results."""
-    disk = shutil.disk_usage(folder)
-    return disk.free < _MIN_FREE_DISK_SHARE * disk.total

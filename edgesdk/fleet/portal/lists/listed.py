@@ -31,6 +31,8 @@ class CameraList:
     """A parsed list. No message or example in it contains a password.
 
     columns: the list's column used for each field.
+    assigned: those that a user has chosen; None leaves a field empty.
+    states_tags: false if it says nothing about tags, so that the stored ones stay.
     mistakes: one message per error; these rows are skipped.
     warnings: one message per value that is ignored in an imported row.
     unplaced: one message per imported row that has no position.
@@ -42,6 +44,8 @@ class CameraList:
 
     cameras: list[ListedCamera] = field(default_factory=list)
     columns: dict[str, str] = field(default_factory=dict)
+    assigned: dict[str, str | None] = field(default_factory=dict)
+    states_tags: bool = True
     mistakes: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     unplaced: list[str] = field(default_factory=list)

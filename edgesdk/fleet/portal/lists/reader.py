@@ -53,6 +53,7 @@ def read_camera_list(
     data: bytes,
     *,
     columns: Mapping[str, str | None] | None = None,
+    remembered: Mapping[str, str | None] | None = None,
     local: bool = False,
     encoding: str = "",
     sheet: str = "",
@@ -62,6 +63,7 @@ def read_camera_list(
     """Parses CSV, xlsx, JSON, GeoJSON, KML, KMZ, XML or a node's TOML configuration.
 
     columns: the list's column for a field, in place of the recognised one; None for no column.
+    remembered: the same from the last import, as far as the list still has those columns.
     local: allow local sources (files, devices and pipelines) and private networks.
     encoding: of a text file; detected by default.
     sheet: the worksheet of a workbook to read.
@@ -82,8 +84,12 @@ def read_camera_list(
     camera_list.notes += table.notes
     camera_list.examples = {column: _examples(column, cells) for column, cells in samples.items()}
 
+    camera_list.assigned = {
+        **{name: one for name, one in (remembered or {}).items() if one is None or one in samples},
+        **(columns or {}),
+    }
     try:
-        choice = choose_columns(samples, columns or {})
+        choice = choose_columns(samples, camera_list.assigned)
     except PortalError as error:  # the user can assign another column
         camera_list.columns = {"uri": ""}
         camera_list.mistakes = [str(error)]
@@ -107,6 +113,8 @@ def read_camera_list(
     for count, row in enumerate(itertools.chain(first_rows, table.rows), 1):
         check_count(count, "rows", MAX_ROWS)
         converter.add(row)
+    has_tags = any(camera.tags for camera in camera_list.cameras)
+    camera_list.states_tags = has_tags or "tags" in {**choice.columns, **(columns or {})}
     return camera_list
 
 

@@ -117,6 +117,7 @@ export async function begin() {
     if (link.getAttribute("href") === `/${here}`) link.setAttribute("aria-current", "page");
   }
   byId("demo").hidden = !portal.demo;
+  byId("confirm-tags").hidden = !portal.doubtful_tags.length || here === "settings";
   return portal;
 }
 

@@ -29,10 +29,12 @@ const updates = new Poller(async (isCurrent) => {
   for (const state of document.querySelectorAll(".state[data-active=true]")) pill(state, "unknown");
 });
 
-function pill(box, state) {
-  box.textContent = state;
+// A job that is done has a reason only if a part of its results is missing.
+function pill(box, state, reason = "") {
+  const hasGaps = state === "done" && reason;
+  box.textContent = hasGaps ? "done, with gaps" : state;
   box.dataset.active = active({ state });
-  box.className = `pill state ${states[state] ?? ""}`;
+  box.className = `pill state ${hasGaps ? "warn" : states[state] ?? ""}`;
 }
 
 function showAll(jobs) {
@@ -41,7 +43,7 @@ function showAll(jobs) {
   document.querySelector("#jobs table").hidden = !jobs.length;
   document.querySelector("#jobs tbody").replaceChildren(...jobs.map((job) => {
     const state = make("span");
-    pill(state, job.state);
+    pill(state, job.state, !job.withheld && job.reason);
     const link = make("a", { href: `/jobs/${job.id}`, text: `#${job.id}` });
     const cells = [link, `${title(job.program)}${job.trial ? " (trial)" : ""}`, number(job.cameras), state, clock(job.created), job.owner ?? (portal.demo ? "guest" : "removed account")];
     return make("tr", { "data-key": String(job.id) }, ...cells.map((cell) => make("td", {}, cell)));
@@ -97,7 +99,7 @@ function showOne(job) {
   const one = byId("one");
   document.title = `${title(job.program)} · job ${job.id} · edgesdk portal`;
   one.querySelector("h1").textContent = `${title(job.program)} on ${cameras(job.cameras)}`;
-  pill(one.querySelector(".state"), job.state);
+  pill(one.querySelector(".state"), job.state, !job.withheld && job.reason);
   const asked = `Job ${job.id}${job.trial ? " (trial)" : ""}: ${job.fps < 1 ? `one frame every ${duration(1 / job.fps)}` : `${number(job.fps)} ${job.fps === 1 ? "frame" : "frames"} per second`} from each camera, for ${duration(job.seconds)}`;
   const params = Object.entries(job.params).map(([name, value]) => `${name} = ${JSON.stringify(value)}`);
   one.querySelector(".facts").textContent = [asked, ...params, job.started && `started ${clock(job.started)}`, job.kept_until && `results are kept until ${clock(job.kept_until)}`].filter(Boolean).join(" · ");

@@ -18,7 +18,8 @@ const updates = new Poller(async (isCurrent) => {
   keepingPlace(document.querySelector("main"), () => {
     showLists(portal);
     showScripts(portal.programs.filter((program) => program.may_delete));
-    showAccounts(users);
+    showAccounts(users, portal.user.id);
+    showDoubtfulTags(portal.doubtful_tags);
     showOwners(owners, users);
   });
   if (!isSetUp) setUp(portal);
@@ -46,6 +47,18 @@ async function deleteList(source, count) {
   const { deleted } = await ask(`imports?${new URLSearchParams({ source })}`, { method: "DELETE" });
   tell(`Deleted ${cameras(deleted)}`);
 }
+
+function showDoubtfulTags(groups) {
+  const rows = groups.map(({ tags, cameras: count }) => {
+    const choice = (text, areSeparate) => make("button", { type: "button", text, on: { click: changing(() => post("tags", { tags, are_separate: areSeparate })) } });
+    const choices = make("span", { className: "row" }, choice("Separate tags", true), choice("One tag", false));
+    return make("tr", {}, make("td", { text: tags.join(" ") }), make("td", { text: number(count) }), make("td", {}, choices));
+  });
+  byId("doubtful").hidden = !rows.length;
+  byId("doubtful").querySelector("tbody").replaceChildren(...rows);
+}
+
+byId("all-separate").addEventListener("click", changing(() => post("tags", { are_separate: true })));
 
 // ---- the map's tiles
 
@@ -94,7 +107,7 @@ const linkFor = (name, secret) => {
   byId("link").textContent = `Give ${name} this link: ${location.origin}/login#${secret}`;
 };
 
-function showAccounts(users) {
+function showAccounts(users, ownId) {
   const table = byId("accounts").querySelector("tbody");
   const rows = users.map((user) => {
     const role = make("select", { "aria-label": `Role of ${user.name}` }, ...["viewer", "runner", "author", "admin"].map((text) => make("option", { text, selected: text === user.role })));
@@ -112,7 +125,8 @@ function showAccounts(users) {
     saving(usd, () => ({ most_usd: usd.value ? Number(usd.value) : null }));
     saving(tag, () => ({ tag: tag.value }));
     const revoke = user.has_token ? make("button", { type: "button", text: "Revoke token", on: { click: changing(() => ask(`users/${user.id}/token`, { method: "DELETE" })) } }) : null;
-    const link = make("button", { type: "button", text: "New link", on: { click: changing(async () => {
+    const link = make("button", { type: "button", text: user.id === ownId ? "Change password" : "New link", on: { click: changing(async () => {
+      if (user.id === ownId) return location.assign(`/login#${(await post(`users/${user.id}/invitation`)).invitation}`);
       if (user.active && !(await confirmed(`Reset the password of ${user.name}?`, "The present password, its sessions and the API token end at once.", "Reset"))) return;
       linkFor(user.name, (await post(`users/${user.id}/invitation`)).invitation);
     }) } });

@@ -61,8 +61,11 @@ def _remove_user(call: Call) -> Any:
 
 def _invite_user(call: Call) -> Any:
     """Returns a new ``invitation`` secret, with which the account's user sets a new password.
-    The former password, its sessions and the account's token end at once.
+    The former password, its sessions and the account's token end at once. For the caller's own
+    account, they end only when the secret is used, so that no admin is locked out.
     """
+    if call.path["id"] == call.user.id:
+        return {"invitation": call.portal.accounts.offer_change(call.path["id"])}
     return {"invitation": call.portal.accounts.invite(call.path["id"])}
 
 

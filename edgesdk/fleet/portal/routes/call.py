@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 
 from edgesdk.errors import PortalError
+from edgesdk.fleet.portal.jobs.rows import is_of_others
 from edgesdk.fleet.portal.ownership import Owned, Ownership
 
 if TYPE_CHECKING:
@@ -59,13 +60,14 @@ class Call:
     def job(self, *, or_own: bool = False) -> sqlite3.Row:
         """Returns the database row of the job in the path.
 
-        Raises PortalError if the job does not exist, or has a camera that the user cannot see. With
-        *or_own*, a job that the user has started under the present tag may have such cameras.
+        Raises PortalError if the job does not exist, is another customer's, or has a camera that
+        the user cannot see. With *or_own*, a job that the user has started under the present tag
+        may have such cameras.
         """
         row = self.portal.jobs.row(self.path["id"])
         is_own = (row["user"], row["tag"]) == (self.user.id, self.user.tag)
         is_allowed = (or_own and is_own) or self.sees_cameras_of(row)
-        if row["hidden"] or not is_allowed:
+        if row["hidden"] or not is_allowed or is_of_others(row, self.user.id, self.user.tag):
             raise PortalError(f"there is no job {row['id']}", status=404)
         return row
 

@@ -8,6 +8,7 @@ import msgspec
 from starlette.responses import Response
 
 from edgesdk.errors import EdgeError, PortalError
+from edgesdk.fleet.portal.cameras.doubtful_tags import confirm_tags, doubtful_tags
 from edgesdk.fleet.portal.cameras.errors import camera_error
 from edgesdk.fleet.portal.cameras.tags import stored_tags
 from edgesdk.fleet.portal.map_tiles import MapTiles, load_tiles, save_tiles
@@ -16,9 +17,12 @@ from edgesdk.fleet.portal.routes.call import Call, Route
 
 def _portal(call: Call) -> Any:
     """Returns the current user, the available programs, the map's tile server, and the sources and
-    tags by which cameras can be filtered.
+    tags by which cameras can be filtered. Admins also get the ``doubtful_tags`` that hide cameras
+    from accounts.
     """
     user = call.user
+    accounts = call.portal.accounts
+    account_tags = accounts.tags() if user.has_role("admin") else set()
     ownership = call.portal.ownership
     return {
         "user": {"id": user.id, "name": user.name, "role": user.role, "most": user.most_cameras},
@@ -32,7 +36,8 @@ def _portal(call: Call) -> Any:
             }
             for program in ownership.programs_for(user)
         ],
-        "tiles": load_tiles(call.portal.accounts.database),
+        "tiles": load_tiles(accounts.database),
+        "doubtful_tags": doubtful_tags(accounts.database, account_tags) if account_tags else [],
         **call.cameras.summary(),
     }
 
@@ -100,6 +105,21 @@ def _edit_camera(call: Call) -> Any:
     return {}
 
 
+class _Confirmation(msgspec.Struct, forbid_unknown_fields=True):
+    are_separate: bool
+    tags: list[str] | None = None
+
+
+def _confirm_tags(call: Call) -> Any:
+    """Confirms the doubtful ``tags`` in the JSON body, as ``/api/portal`` lists them, or without
+    that key all of them. ``are_separate`` is false if they are the words of one tag.
+    """
+    body = call.read(_Confirmation)
+    confirm_tags(call.portal.accounts.database, body.tags, are_separate=body.are_separate)
+    call.cameras.refresh_points()
+    return {}
+
+
 def _delete_camera(call: Call) -> Any:
     """Deletes a camera. Answers 409 while a job is using it."""
     if not call.cameras.delete([call.path["id"]]):
@@ -135,5 +155,6 @@ ROUTES = (
     Route("POST", "/api/cameras/{id:int}", "admin", _edit_camera),
     Route("DELETE", "/api/cameras/{id:int}", "admin", _delete_camera),
     Route("DELETE", "/api/cameras", "admin", _delete_cameras, 16 << 20),
+    Route("POST", "/api/tags", "admin", _confirm_tags),
     Route("POST", "/api/tiles", "admin", _set_tiles),
 )  # fmt: skip

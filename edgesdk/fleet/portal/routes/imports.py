@@ -22,6 +22,10 @@ from edgesdk.support.tables.limits import MAX_BYTES
 
 _MAX_REPORTED_ROWS = 200
 _PREVIEW_ROWS = 20
+_SWALLOWED = "it becomes part of a longer tag; if that is not intended, put commas between tags"
+_UNTAGGED = (
+    "the list does not give them that tag; if that is not intended, check the column of tags"
+)
 
 
 def _named_list(call: Call) -> Owned:
@@ -43,9 +47,10 @@ def _import(call: Call) -> Any:
     ``store=1``. ``url=`` downloads the list instead. ``onvif=1`` (admins only) discovers ONVIF
     cameras on the portal's network, with ``user`` and ``password`` in a JSON body. A parameter such
     as ``column.uri=`` names the column that holds a field, and ``unset=`` lists fields to leave
-    empty, separated by commas. ``encoding=`` and ``sheet=`` replace the detected ones, and
-    ``base=`` resolves relative addresses. ``swap=1`` exchanges latitude and longitude.
-    ``overwrite=1`` (admins only) replaces manual edits.
+    empty, separated by commas. Later imports of the list remember both. A list without a column of
+    tags keeps the stored ones, unless ``unset=`` names them. ``encoding=`` and ``sheet=`` replace
+    the detected ones, and ``base=`` resolves relative addresses. ``swap=1`` exchanges latitude and
+    longitude. ``overwrite=1`` (admins only) replaces manual edits.
     """
     query = call.query
     is_admin = call.user.has_role("admin")
@@ -55,7 +60,7 @@ def _import(call: Call) -> Any:
     if overwrite and not is_admin:
         raise PortalError("only admins may replace manual edits", status=403)
 
-    camera_list = _read_list(call)
+    camera_list = _read_list(call, source)
     if not is_admin:
         _avoid_playlists(camera_list)
     if call.user.tag:
@@ -67,6 +72,8 @@ def _import(call: Call) -> Any:
         accounts = call.portal.accounts.describe_all()
         tags = {account["tag"] for account in accounts if account["tag"]}
         report["notes"] = [*_access_notes(plan, tags), *report["notes"]]
+        if not camera_list.states_tags and any(row["tags"] for row, _, _ in plan.matched):
+            report["notes"].append("The list has no column of tags, so the stored tags are kept.")
         rows = [_preview_row(camera) for camera in camera_list.cameras[:_PREVIEW_ROWS]]
         return {**report, "would": plan.counts(), "edits_kept": plan.kept, "preview": rows}
 
@@ -77,7 +84,7 @@ def _import(call: Call) -> Any:
         return {**report, "stored": stored}
 
 
-def _read_list(call: Call) -> CameraList:
+def _read_list(call: Call, source: str) -> CameraList:
     query = call.query
     is_admin = call.user.has_role("admin")
     data = call.body
@@ -94,11 +101,12 @@ def _read_list(call: Call) -> CameraList:
         device_problems = unusable_devices(data)
 
     # A field that maps to None is left empty.
-    columns: dict[str, str | None] = dict.fromkeys(query.get("unset", "").split(","))
+    columns: dict[str, str | None] = dict.fromkeys(filter(None, query.get("unset", "").split(",")))
     columns |= {name: query[f"column.{name}"] for name in COLUMNS if query.get(f"column.{name}")}
     camera_list = read_camera_list(
         data,
         columns=columns,
+        remembered=call.cameras.assigned_columns(source),
         local=is_admin,
         encoding=query.get("encoding", ""),
         sheet=query.get("sheet", ""),
@@ -122,21 +130,20 @@ def _report(camera_list: CameraList) -> dict[str, Any]:
 
 
 def _access_notes(plan: ListMerge, account_tags: set[str]) -> list[str]:
-    """Warns of cameras that accounts would lose because the list separates tags by blanks."""
+    """Warns of the cameras that accounts would lose."""
     changes = Counter(
         (stored["tags"], camera.tags)
         for stored, camera, _ in plan.matched
         if stored["tags"] != camera.tags
     )
-    losses: Counter[str] = Counter()
+    losses: Counter[tuple[str, str]] = Counter()
     for (before, after), count in changes.items():
-        for tag in account_tags.intersection(tag_names(before)):
-            if is_swallowed(tag, after):
-                losses[tag] += count
+        for tag in account_tags.intersection(tag_names(before)).difference(tag_names(after)):
+            losses[tag, _SWALLOWED if is_swallowed(tag, after) else _UNTAGGED] += count
     return [
         f"accounts with the tag {tag!r} will lose {format_count(count, 'camera')} and their jobs, "
-        "because it becomes part of a longer tag; if that is not intended, put commas between tags"
-        for tag, count in sorted(losses.items())
+        f"because {cause}"
+        for (tag, cause), count in sorted(losses.items())
     ]
 
 
