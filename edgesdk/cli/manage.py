@@ -160,6 +160,9 @@ def manage(
             _show_dry_run(plan_result, document)
         return
 
+    def covered_s(price: float) -> float:
+        return account.covered_for_new(price, plan_result.usd_per_hour, time.monotonic())
+
     def open_provider() -> tuple[Provider, Credentials]:
         """Returns the source of machines, and the credentials with which they are managed."""
         if provider == "local":
@@ -181,7 +184,16 @@ def manage(
         cloud_options = {"cluster_dir": cluster_dir, "image": image, "wheel": wheel}
         access = Ec2Access.from_options(subnet, security_group, key_pair)
         instances = cloud_machines(
-            operator, problem, driver, region, cloud_options, folder, seeds, duration, access
+            operator,
+            problem,
+            driver,
+            region,
+            cloud_options,
+            folder,
+            seeds,
+            duration,
+            covered_s,
+            access,
         )
         return instances, operator
 

@@ -67,7 +67,11 @@ def member_of(
         **shared_forget_verbs(config, lambda: agent.node),
         **membership_verbs(roster, lambda: member.peers()),
         **lease_verbs(
-            agent.lease, credentials, lambda *peer: member.transport.reach(*peer), undelivered
+            agent.lease,
+            credentials,
+            lambda *peer: member.transport.reach(*peer),
+            state_directory(config.node),
+            undelivered,
         ),
     }
     if folder is not None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import msgspec
@@ -11,6 +13,7 @@ from cryptography import x509
 from edgesdk.cluster.pki.certificates import make_bundle
 from edgesdk.cluster.pki.credentials import Credentials, write_whole
 from edgesdk.errors import MalformedMessage
+from edgesdk.support.files import write_atomically
 from edgesdk.support.node_requests import NodeRequest
 from edgesdk.support.verbs import Verb
 
@@ -18,6 +21,16 @@ if TYPE_CHECKING:
     from edgesdk.runtime.lease import ManagerLease
 
 _Port = Annotated[int, msgspec.Meta(ge=1, le=65535)]
+
+PAID_UNTIL_FILE = "paid-until"
+"""Is in a cloud instance's state folder, and has the Unix time at which it must power off."""
+_POWER_OFF_S = 120  # the file is read each minute, and a shutdown takes its time
+_MAX_PAID_S = 1e10
+
+
+def paid_until_text(paid_for_s: float) -> str:
+    """Returns the content of :data:`PAID_UNTIL_FILE` for a machine that is paid for that long."""
+    return f"{int(time.time() + min(paid_for_s, _MAX_PAID_S)) - _POWER_OFF_S}\n"
 
 
 class LeaseRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -28,12 +41,14 @@ class LeaseRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     peers: addresses of other nodes to connect to.
     revoked: a newer revocation list, in DER.
     certificates: a new certificate for the agent's present key, then the CA's, in PEM.
+    paid_for_s: for how long the budget pays for its machine. A cloud instance then powers off.
     """
 
     release: bool = False
     peers: Annotated[tuple[tuple[str, _Port], ...], msgspec.Meta(max_length=8)] = ()
     revoked: bytes = b""
     certificates: bytes = b""
+    paid_for_s: Annotated[float, msgspec.Meta(ge=0)] | None = None
 
 
 class LeaseReply(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,9 +70,11 @@ def lease_verbs(
     lease: ManagerLease,
     credentials: Credentials,
     reach: Callable[[str, int], object],
+    state: Path,
     undelivered: Callable[[], int] = lambda: 0,
 ) -> dict[str, Verb]:
-    """Returns the verb that answers a :class:`LeaseRequest`. *reach* dials a host and port."""
+    """Returns the verb that answers a :class:`LeaseRequest`. *reach* dials a host and port, and
+    *state* is the node's folder."""
 
     def answer(caller: str, request: LeaseRequest) -> LeaseReply:
         reply = LeaseReply(
@@ -69,6 +86,9 @@ def lease_verbs(
             _install(credentials, request.certificates)
         if request.revoked:
             credentials.revocations.offer(request.revoked)
+        if request.paid_for_s is not None:
+            text = paid_until_text(request.paid_for_s)
+            write_atomically(state / PAID_UNTIL_FILE, text.encode(), durable=True)
         return reply
 
     return LEASE.serve(answer)

@@ -116,14 +116,38 @@ class Budget:
                 to_terminate.append(machine)
         return to_terminate
 
+    def covered_until(self, now_s: float) -> dict[str, float]:
+        """Returns when each machine must end, so that the budget holds if all run on till then."""
+        further_s = self._further_s(now_s, 0.0)
+        return {
+            machine: since_s + self._periods(since_s, now_s) * self.billed_s + further_s
+            for machine, (_, since_s) in self._running.items()
+        }
+
+    def covered_for_new(self, price: float, planned_price: float, now_s: float) -> float:
+        """Returns the same for a further machine at *price*, in seconds from now. The whole fleet
+        may soon cost *planned_price* dollars per hour."""
+        running_price = sum(rental.price for rental in self._running.values())
+        return self.billed_s + self._further_s(now_s, max(price, planned_price - running_price))
+
+    def _further_s(self, now_s: float, added_price: float) -> float:
+        """Returns for how long after their present periods all machines can run on, with further
+        ones that cost *added_price* dollars per hour."""
+        hours = self.billed_s / 3600
+        price = added_price + sum(rental.price for rental in self._running.values())
+        left_usd = self.usd - self.committed(now_s) - added_price * hours + _ROUNDING_ERROR
+        return max(0, left_usd // (price * hours)) * self.billed_s if price else 0.0
+
     def _total_cost(self, until_s: float) -> float:
         """Returns the dollars for all machines if the running ones end at *until_s*."""
         costs = (self._cost(price, since_s, until_s) for price, since_s in self._running.values())
         return self._ended_usd + sum(costs)
 
     def _cost(self, price: float, since_s: float, until_s: float) -> float:
-        periods = max(1, math.ceil((until_s - since_s) / self.billed_s - _ROUNDING_ERROR))
-        return price * periods * self.billed_s / 3600
+        return price * self._periods(since_s, until_s) * self.billed_s / 3600
+
+    def _periods(self, since_s: float, until_s: float) -> int:
+        return max(1, math.ceil((until_s - since_s) / self.billed_s - _ROUNDING_ERROR))
 
 
 class _Paid(msgspec.Struct, forbid_unknown_fields=True):

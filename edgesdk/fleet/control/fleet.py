@@ -11,6 +11,7 @@ import numpy as np
 from edgesdk.errors import EdgeError, ProviderError
 from edgesdk.fleet.control.assigner import FleetAssigner
 from edgesdk.fleet.control.budget import Budget
+from edgesdk.fleet.control.budget_leases import BudgetLeases
 from edgesdk.fleet.control.drainer import FleetDrainer
 from edgesdk.fleet.control.handovers import HandoverJournal
 from edgesdk.fleet.control.observer import FleetObserver, Loss
@@ -71,6 +72,7 @@ class FleetController:
     def __post_init__(self) -> None:
         # The machine types by name, in the order of the autoscaler's type indices.
         self.kinds = _machine_types(self.problem)
+        self._leases = BudgetLeases(self.budget, self.ask)
         self.autoscaler = Autoscaler(tuple(self.kinds.values()), self.settings)
         self.state = FleetState(self.streams, _initial_arrays(self.problem, self.streams))
         self.migrations = 0
@@ -208,6 +210,10 @@ class FleetController:
         self._place_stranded_streams(hosts)
         self._report_losses(decisions)
         self._enforce_budget(now_s)
+        if self.provider.name == "cloud":  # other machines end with their manager, or their lease
+            answering = (host for host in hosts.values() if host.id not in silent_ids)
+            addresses = {host.id: host.live_address for host in answering if host.live_address}
+            self._leases.renew(addresses, now_s)
 
         self.assigner.assign(hosts, now_s)
         drained_machines, parked_streams = self.drainer.advance(hosts, now_s)

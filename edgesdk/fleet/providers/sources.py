@@ -124,11 +124,13 @@ def cloud_machines(
     folder: Path,
     seeds: list[str],
     duration: float | None,
+    covered_s: Callable[[float], float],
     access: Ec2Access | None = None,
 ) -> Provider:
     """Opens the provider for the priced machine types of *problem*. Raises EdgeError.
 
-    *cloud_options* holds the required options ``image``, ``cluster_dir`` and ``wheel``.
+    *cloud_options* holds the required options ``image``, ``cluster_dir`` and ``wheel``. *covered_s*
+    returns for how long the budget pays for a further instance at so many dollars per hour.
     """
     for option, value in cloud_options.items():
         if value is None:
@@ -140,15 +142,17 @@ def cloud_machines(
         except EdgeError:
             return False
 
+    prices = {kind.name: kind.microusd / 1e6 for kind in problem.machines if kind.microusd}
     return CloudMachines(
         driver_from_environment(driver, region),
-        kinds={m.name: m.name for m in problem.machines if m.microusd},
+        kinds={kind: kind for kind in prices},
         image=cloud_options["image"],
         authority=Authority(cloud_options["cluster_dir"]),
         wheel=Wheel.parse_all(cloud_options["wheel"]),
         folder=folder,
         seeds=tuple(seeds),
         off_after_s=None if duration is None else duration + _SHUTDOWN_MARGIN_S,
+        paid_for_s=lambda kind: covered_s(prices[kind]),
         answers=answers,
         access=access,
     )

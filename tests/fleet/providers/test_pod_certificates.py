@@ -49,7 +49,7 @@ def test_the_lease_brings_a_renewal_revocations_and_peers(tmp_path, monkeypatch)
     authority.revoke(["gone"])
     own, _ = start(bundle, tmp_path / "state")
     first, reached, bodies, lease = own.certificate, [], [], ManagerLease()
-    verb = lease_verbs(lease, own, lambda *peer: reached.append(peer))["lease"]
+    verb = lease_verbs(lease, own, lambda *peer: reached.append(peer), tmp_path)["lease"]
 
     def ask(host, body):
         bodies.append((host.id, body))

@@ -14,8 +14,10 @@ from dataclasses import dataclass
 
 import tomlkit
 
+from edgesdk.cluster.enrolment.lease import PAID_UNTIL_FILE, paid_until_text
 from edgesdk.errors import ProviderError
 
+_STATE = "/var/lib/edgesdk"
 PORT = 7440
 _WHEEL = re.compile(
     r"(?P<url>https?://[A-Za-z0-9.:@_~%/?&=+\[\]-]+/(?P<file>edgesdk-[A-Za-z0-9._+-]+\.whl))"
@@ -64,13 +66,15 @@ def cloud_init(
     seeds: tuple[str, ...],
     off_after_s: float | None = None,
     *,
+    paid_for_s: float | None = None,
     cuda: bool = False,
 ) -> str:
     """Returns the user data that make a machine a node: edgesdk in a venv, the bundle, a unit.
 
+    It powers off after *off_after_s*, and after *paid_for_s* unless its manager changes that.
     JSON is YAML, so the document needs no YAML library and no escaping of the bundle.
     """
-    node = {"state": "/var/lib/edgesdk", "cache": "/var/cache/edgesdk", "programs": True}
+    node = {"state": _STATE, "cache": "/var/cache/edgesdk", "programs": True}
     cluster = {
         "bundle": "/etc/edgesdk/node.bundle",
         "listen": f"0.0.0.0:{PORT}",
@@ -89,19 +93,38 @@ def cloud_init(
         ["sh", "-c", install_script(wheel, "/opt/edgesdk", cuda=cuda)],
         ["systemctl", "enable", "--now", "edgesdk-agent"],
     ]
+    files = [
+        {"path": "/etc/edgesdk/node.bundle", "permissions": "0600", "content": bundle},
+        {"path": "/etc/edgesdk/node.toml", "permissions": "0600", "content": config},
+        {"path": "/etc/systemd/system/edgesdk-agent.service", "content": unit},
+    ]
+    if paid_for_s is not None:  # before the installation, which may hang or fail
+        files += _lease_files(paid_for_s)
+        commands.insert(0, ["systemctl", "enable", "--now", "edgesdk-lease"])
     if off_after_s:
         commands.insert(0, ["shutdown", "-P", f"+{math.ceil(off_after_s / 60)}"])
     document = {
         "package_update": True,
         "packages": ["bubblewrap"],  # without it scripts do not run
-        "write_files": [
-            {"path": "/etc/edgesdk/node.bundle", "permissions": "0600", "content": bundle},
-            {"path": "/etc/edgesdk/node.toml", "permissions": "0600", "content": config},
-            {"path": "/etc/systemd/system/edgesdk-agent.service", "content": unit},
-        ],
+        "write_files": files,
         "runcmd": commands,
     }
     return "#cloud-config\n" + json.dumps(document, indent=1) + "\n"
+
+
+def _lease_files(paid_for_s: float) -> list[dict[str, str]]:
+    """Returns a service that powers the machine off when its lease ends, also after a reboot."""
+    until = f"{_STATE}/{PAID_UNTIL_FILE}"
+    script = f'while [ "$(date +%s)" -lt "$(cat {until})" ]; do sleep 60; done\npoweroff\n'
+    unit = (
+        "[Service]\nExecStart=/bin/sh /etc/edgesdk/lease.sh\nRestart=on-failure\n"
+        "[Install]\nWantedBy=multi-user.target\n"
+    )
+    return [
+        {"path": until, "content": paid_until_text(paid_for_s)},
+        {"path": "/etc/edgesdk/lease.sh", "content": script},
+        {"path": "/etc/systemd/system/edgesdk-lease.service", "content": unit},
+    ]
 
 
 def install_script(wheel: Wheel, folder: str, *, cuda: bool = False) -> str:

@@ -48,6 +48,7 @@ class CloudMachines:
     access: the subnet, security groups and key pair of the instances.
     authority: issues each machine's bundle.
     off_after_s: each instance terminates itself this long after its start, even without a manager.
+    paid_for_s: returns for how long the budget pays for a further instance of a machine type.
     seeds: the nodes that it dials.
     answers: returns whether an agent is running at an address.
     """
@@ -67,6 +68,7 @@ class CloudMachines:
         folder: Path,
         seeds: tuple[str, ...] = (),
         off_after_s: float | None = None,
+        paid_for_s: Callable[[str], float | None] = lambda kind: None,
         answers: Callable[[tuple[str, int]], bool] = lambda address: True,
         access: Ec2Access | None = None,
     ) -> None:
@@ -78,6 +80,7 @@ class CloudMachines:
         self._folder = folder
         self._seeds = seeds
         self._off_after_s = off_after_s
+        self._paid_for_s = paid_for_s
         self._answers = answers
 
         self._sizes: dict[str, Any] = {}  # by name and by id
@@ -198,6 +201,7 @@ class CloudMachines:
                 wheel,
                 self._seeds,
                 self._off_after_s,
+                paid_for_s=self._paid_for_s(kind),
                 cuda=has_nvidia_gpu(size),
             )
         return call(
