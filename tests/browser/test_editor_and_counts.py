@@ -45,9 +45,9 @@ def press(page, name):
     page.locator("#viewer").get_by_role("button", name=name, exact=True).click()
 
 
-def save(page, file):
+def save(page, file, outcome="Saved."):
     press(page, "Save")
-    expect(page.locator(".outcome")).to_have_text("Saved.")
+    expect(page.locator(".outcome")).to_have_text(outcome)
     return loads(file.read_text())["apps"]["door"]["params"]
 
 

@@ -108,7 +108,8 @@ def test_a_surveyed_ground_is_merged_shows_its_misfit_and_is_kept(tabs, shop):
     shop.save_elsewhere(ground=survey[:4])
     press(page, "Save")
     outcome(page).to_contain_text('"ground" was changed elsewhere')
-    assert save(page, shop.file)["ground"] == near(*survey[:4], (0.53, 0.5, 4.1, 4))
+    saved = save(page, shop.file, re.compile("^Saved. The new ground applies from now on"))
+    assert saved["ground"] == near(*survey[:4], (0.53, 0.5, 4.1, 4))
 
 
 def test_a_save_that_is_overtaken_or_loses_its_answer_is_confirmed(tabs, shop):

@@ -87,7 +87,7 @@ def test_classes_have_keys_and_any_crossing_can_be_removed(tabs, url):
     rows = begin_tally(page, url)
     expect(page.locator("#clock")).to_contain_text(f":{START:%M:%S}")  # not 45 minutes later
     page.get_by_label("Class", exact=True).fill("car")
-    for key in ("Enter", "1", "s", "2", "a", "1"):
+    for key in ("Enter", "1", "d", "2", "a", "1"):
         page.keyboard.press(key)
     expect(rows.locator("td:nth-child(3)")).to_have_text(["", "person", "car"])
 

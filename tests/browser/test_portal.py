@@ -300,6 +300,29 @@ def test_settings_and_sign_in(page, tabs, site, images):
     assert set(images.referers) == {f"{site.url}/"}
 
 
+def test_an_admin_confirms_old_tags_and_changes_their_own_password(page, site):
+    site.parts.accounts.add("acme", "viewer", tag="Acme")
+    with site.parts.accounts.database.write() as connection:
+        connection.execute("UPDATE camera SET tags = 'Acme Rivals', has_doubtful_tags = 1")
+    sign_in(page, site)
+    assert_fits(page)
+    page.get_by_role("link", name="confirm their tags").click()
+    row = page.get_by_role("row", name="Acme Rivals")
+    expect(row).to_contain_text("5")
+    assert_fits(page)
+    row.get_by_role("button", name="One tag").click()
+    expect(page.locator("#doubtful")).to_be_hidden()
+    assert len(site.parts.cameras.find({"tag": "Acme Rivals"})) == 5
+
+    page.get_by_role("button", name="Change password").click()
+    page.get_by_label("Password, 10").fill("another long password")
+    page.get_by_role("checkbox").check()
+    page.get_by_label("Password, 10").press("Enter")
+    expect(page.locator("#count")).to_contain_text("camera")
+    login = {"name": "admin", "password": "another long password"}
+    assert site.client().post("/api/login", json=login).is_success
+
+
 def lose_answer(page, pattern, method):
     """Lets the next such request reach the portal, and drops its answer."""
     lost = []

@@ -130,7 +130,7 @@ export class PathPreview {
     // A narrow screen has the advice below the image instead, of which it would cover half.
     const advice = isAnswered && hasShape && query.line ? answer.preview.advice : "";
     const isNarrow = matchMedia("(max-width: 40rem)").matches;
-    if (advice && !isNarrow) summary += `\n⚠ It ${advice}.`;
+    if (advice) summary += isNarrow ? "\n⚠ It misses objects. The advice is below." : `\n⚠ It ${advice}.`;
     if (this.#summary.textContent !== summary) this.#summary.textContent = summary;
     this.#summary.setAttribute("aria-busy", String(answer?.body !== this.#body));
     this.#summary.classList.toggle("low", hasShape && (this.#selected?.points ?? []).every(([, y]) => y < 0.5));
