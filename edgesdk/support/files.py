@@ -1,4 +1,4 @@
-"""Writes and follows files, recognises a full or failed disk, and asks devices."""
+"""Writes, sorts and follows files, recognises a full or failed disk, and asks devices."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ import errno
 import fcntl
 import os
 import pwd
+import re
 import shutil
 import stat
 import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from pathlib import Path
+from pathlib import Path, PurePath
 
 _MFD_CLOEXEC = 1
 _MFD_ALLOW_SEALING = 2
@@ -192,3 +193,9 @@ class GrowingFile:
                     break
                 self._offset += len(line)
                 yield line
+
+
+def natural_order(path: PurePath) -> list[int | str]:
+    """Returns a key that sorts ``frame2`` before ``frame10``."""
+    parts = re.split(r"(\d+)", str(path))
+    return [int(part) if position % 2 else part for position, part in enumerate(parts)]

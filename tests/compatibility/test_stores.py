@@ -28,8 +28,8 @@ from edgesdk import load_application
 from edgesdk.capture import parse_source
 from edgesdk.capture.network.moved_cameras import MovedCameras
 from edgesdk.capture.network.trust import CameraTrust, with_trust_file
-from edgesdk.capture.readers.geometry import recorded_rotation
 from edgesdk.capture.recording.mounts import MountGuard
+from edgesdk.capture.recording.stored_geometry import recorded_rotation
 from edgesdk.capture.v4l2.ports import CameraPort
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials, subject_of

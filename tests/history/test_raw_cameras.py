@@ -18,11 +18,11 @@ import pytest
 import edgesdk as edge
 from edgesdk.capture import parse_source
 from edgesdk.capture.frames import SPARE_BYTES, row_bytes
-from edgesdk.capture.readers.geometry import recorded_geometry, recorded_rotation
 from edgesdk.capture.readers.recordings import RecordingReader
 from edgesdk.capture.readers.ring_images import image_of
 from edgesdk.capture.recording import encoders, raw_recorder
 from edgesdk.capture.recording.raw_recorder import RawRecorder
+from edgesdk.capture.recording.stored_geometry import recorded_geometry, recorded_rotation
 from edgesdk.capture.recording.writer import RecordingWriter
 from edgesdk.config import parse_config
 from edgesdk.core.ring import (

@@ -47,11 +47,12 @@ from edgesdk.capture.readers.ffmpeg_open import (
     ffmpeg_log,
     only_damaged_frames,
 )
-from edgesdk.capture.readers.geometry import recorded_geometry, stated_pixel_aspect
+from edgesdk.capture.readers.geometry import stated_pixel_aspect
 from edgesdk.capture.recording.intra_refresh import refresh_frames
 from edgesdk.capture.recording.lead_in import is_independent, needed_packets
 from edgesdk.capture.recording.links import seek_before
 from edgesdk.capture.recording.recorder import FramePlace, Recorder
+from edgesdk.capture.recording.stored_geometry import recorded_geometry
 from edgesdk.capture.source import RAW_FORMATS, Kind, Source
 from edgesdk.errors import CaptureError
 from edgesdk.support.time_units import SECOND

@@ -7,15 +7,10 @@ camera's options or the defaults change.
 from __future__ import annotations
 
 import re
-from contextlib import suppress
-from pathlib import Path
 from typing import Any, NamedTuple
-
-from edgesdk.capture.recording.links import link_options
 
 TAG_KEY = "description"
 TAG_PREFIX = "edgesdk geometry "
-_TAG = re.compile(TAG_PREFIX + r"rotate=(0|90|180|270) aspect=(\S+)")
 # The camera's option, also if the frames were rotated before encoding. Releases up to 0.7 lack it.
 ROTATION_KEY = "synopsis"
 ROTATION_TAGS = {degrees: f"edgesdk rotate={degrees}" for degrees in (0, 90, 180, 270)}
@@ -50,7 +45,7 @@ class CameraGeometry(NamedTuple):
 
     @property
     def tag(self) -> str:
-        """The text that :func:`recorded_geometry` reads."""
+        """The text with which a recorded file states it."""
         return f"{TAG_PREFIX}rotate={self.rotate} aspect={self.aspect}"
 
     def widens_by_default(self, width: int, height: int, pixel_aspect: float) -> bool:
@@ -91,25 +86,6 @@ def parse_aspect(text: str) -> str:
 def _ratio(text: str) -> float:
     match = _RATIO.fullmatch(text)
     return float(match[1]) / float(match[2]) if match and float(match[2]) else 0.0
-
-
-def recorded_geometry(container: Any) -> CameraGeometry:
-    """Returns the geometry with which the file in PyAV's *container* was recorded."""
-    if options := link_options(Path(container.name.removeprefix("file:"))):
-        return CameraGeometry(options.rotate, options.aspect)
-    if match := _TAG.fullmatch(container.metadata.get(TAG_KEY, "")):
-        with suppress(ValueError):
-            return CameraGeometry(int(match[1]), parse_aspect(match[2]))
-    return AS_STATED
-
-
-def recorded_rotation(container: Any) -> int | None:
-    """Returns the camera's ``rotate`` when the file in *container* was recorded; None if the file
-    does not say."""
-    for degrees, tag in ROTATION_TAGS.items():
-        if container.metadata.get(ROTATION_KEY) == tag:
-            return degrees
-    return recorded_geometry(container).rotate or None
 
 
 def stated_pixel_aspect(stream: Any) -> float:

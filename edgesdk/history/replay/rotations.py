@@ -18,9 +18,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.capture import Kind, Source
-from edgesdk.capture.readers.geometry import recorded_geometry, recorded_rotation
 from edgesdk.capture.readers.recordings import file_of, is_small_frame
 from edgesdk.capture.recording.files import video_ms
+from edgesdk.capture.recording.stored_geometry import recorded_geometry, recorded_rotation
 from edgesdk.errors import CaptureError
 from edgesdk.history.video.reader import open_video, upright_pixels
 

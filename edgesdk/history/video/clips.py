@@ -15,10 +15,7 @@ import av
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.capture.readers.geometry import (
-    TAG_KEY,
-    recorded_geometry,
-)
+from edgesdk.capture.readers.geometry import TAG_KEY
 from edgesdk.capture.recording.files import FRAME_ROW, video_name
 from edgesdk.capture.recording.lead_in import (
     has_intra_refresh,
@@ -26,6 +23,7 @@ from edgesdk.capture.recording.lead_in import (
     needed_packets,
 )
 from edgesdk.capture.recording.links import seek_before
+from edgesdk.capture.recording.stored_geometry import recorded_geometry
 from edgesdk.errors import CaptureError, HistoryError, UsageError
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.marks import read_mark

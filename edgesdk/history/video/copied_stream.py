@@ -13,12 +13,8 @@ from av.bitstream import BitStreamFilterContext
 
 from edgesdk.capture.colours.conversion import default_colour_space
 from edgesdk.capture.colours.tags import BT709_TAG, FULL_RANGE_TAG, MATRIX_TAGS, UNSPECIFIED_TAG
-from edgesdk.capture.readers.geometry import (
-    AS_STATED,
-    TAG_KEY,
-    recorded_geometry,
-    stated_pixel_aspect,
-)
+from edgesdk.capture.readers.geometry import AS_STATED, TAG_KEY, stated_pixel_aspect
+from edgesdk.capture.recording.stored_geometry import recorded_geometry
 from edgesdk.core.ring import ColourSpace
 from edgesdk.history.video.frames import stated_rotation
 

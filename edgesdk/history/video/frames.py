@@ -13,12 +13,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.capture.colours.conversion import FrameConverter
-from edgesdk.capture.readers.geometry import recorded_geometry, stated_pixel_aspect
+from edgesdk.capture.readers.geometry import stated_pixel_aspect
 from edgesdk.capture.readers.recordings import file_of as file_of
 from edgesdk.capture.readers.recordings import is_small_frame
 from edgesdk.capture.recording.files import unpadded_size
 from edgesdk.capture.recording.lead_in import is_independent, needed_packets
 from edgesdk.capture.recording.links import seek_before
+from edgesdk.capture.recording.stored_geometry import recorded_geometry
 from edgesdk.errors import CaptureError
 from edgesdk.history.video.reader import open_video, presentation_us, upright_pixels
 from edgesdk.support.time_units import SECOND

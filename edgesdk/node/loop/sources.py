@@ -8,7 +8,7 @@ import os
 import re
 import shutil
 from collections.abc import Iterable
-from pathlib import Path, PurePath
+from pathlib import Path
 from typing import Any, TypeAlias
 from urllib.parse import quote, urlsplit
 
@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from edgesdk.capture.source import RAW_FORMATS, Kind, parse_source
 from edgesdk.errors import CaptureError, UsageError
 from edgesdk.runtime.models.manager import Progress
+from edgesdk.support.files import natural_order
 from edgesdk.support.images.files import READABLE_SUFFIXES, UNSUPPORTED_SUFFIXES
 
 log = logging.getLogger(__name__)
@@ -92,12 +93,6 @@ def _files_among(source: str, paths: Iterable[Path]) -> list[Path]:
         pattern = videos[0].with_stem("*")
         log.warning("%s: only its images are read; for its videos, pass '%s'", source, pattern)
     return images or videos
-
-
-def natural_order(path: PurePath) -> list[Any]:
-    """Sorts ``frame2`` before ``frame10``."""
-    parts = re.split(r"(\d+)", str(path))
-    return [int(part) if position % 2 else part for position, part in enumerate(parts)]
 
 
 def at_full_speed(uri: str) -> str:

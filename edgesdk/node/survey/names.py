@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import PurePath
 from typing import NamedTuple
 
-from edgesdk.node.loop.sources import natural_order
+from edgesdk.support.files import natural_order
 
 _DATE = r"(?<!\d)(20\d\d)[-_.]?(\d\d)[-_.]?(\d\d)"
 _EAST = r"\+(?:0\d|1[0-4])[-:]?(?:00|30|45)"
