@@ -12,8 +12,10 @@ from edgesdk.cluster.pki.authority import Authority
 from edgesdk.config import Config, HistoryConfig, NodeConfig
 from edgesdk.errors import EdgeError, SinkError
 from edgesdk.fleet.control.budget import Account
+from edgesdk.fleet.portal.jobs.retention import ResultAges
 from edgesdk.graph.ladders import Ladder, MeasuredRung
 from edgesdk.history.audit.tally import CrossingTally, TallyStore
+from edgesdk.history.counts.line_versions import LINE_VERSIONS_FILE, read_line_versions
 from edgesdk.history.node_history import open_history
 from edgesdk.history.store.backlog import restore_backlog
 from edgesdk.history.store.location import state_file
@@ -183,6 +185,16 @@ def test_tallies(tmp_path: Path) -> None:
         lambda: store.read("a"),
         lambda: store.save("a", CrossingTally(camera="c", lines=[])),
     )
+
+
+def test_line_versions(tmp_path: Path) -> None:
+    (tmp_path / LINE_VERSIONS_FILE).write_text('{"schema": 2}')
+    refused(tmp_path, lambda: read_line_versions(tmp_path))
+
+
+def test_clock_of_the_portal(tmp_path: Path) -> None:
+    (tmp_path / "clock.json").write_text('{"schema": 2}')
+    refused(tmp_path, lambda: ResultAges(tmp_path / "clock.json"))
 
 
 def test_spending(tmp_path: Path) -> None:

@@ -273,6 +273,7 @@ def test_portal_keeps_cameras_accounts_jobs_and_results(written, monkeypatch) ->
         httpx.Client(base_url=f"{url.rstrip('/')}/api", timeout=PATIENCE) as client,
     ):
         token = {"Authorization": f"Bearer {was['token']}"}
+        assert client.post("tags", json={"are_separate": True}, headers=token).is_success
         assert_whole(client.get("users", headers=token).json(), was["users"])
         assert client.post("login", json={"name": "root", "password": was["password"]}).is_success
         assert_whole(client.get("cameras").json()["cameras"], was["cameras"])

@@ -11,7 +11,7 @@ import numpy as np
 
 from edgesdk.errors import UsageError
 from edgesdk.history.audit.matching import CONFIRMING_FRAMES, SLACK_S
-from edgesdk.history.audit.pairing import Approach, Window, pairs_of, shifts_of
+from edgesdk.history.audit.pairing import Approach, CountWindow, pairs_of, shifts_of
 from edgesdk.history.audit.tally import CrossingTally, TrueCrossing
 from edgesdk.history.counts.logs import (
     DIRECTIONS,
@@ -170,7 +170,7 @@ class _Judge:
         if all(crossing.at_ms % _SECOND_MS == 0 for crossing in tally.crossings):
             late_ms += _SECOND_MS  # a clock shows the second that has begun
             self._noted_from_s += 0.5
-        self._window = Window(_SECOND_MS * SLACK_S, late_ms)
+        self._window = CountWindow(_SECOND_MS * SLACK_S, late_ms)
 
     def add_line(
         self, line: LineName, true: Sequence[TrueCrossing], log: CounterLog, watched: list[TimeSpan]

@@ -38,7 +38,7 @@ class Approach(NamedTuple):
     counted: Sequence[Passage]
 
 
-class Window(NamedTuple):
+class CountWindow(NamedTuple):
     """Says how long before (*early_ms*) and after a crossing (*late_ms*) its count may be."""
 
     early_ms: float
@@ -50,7 +50,7 @@ class Window(NamedTuple):
 
 
 def shifts_of(
-    approaches: Sequence[Approach], window: Window, limits_ms: tuple[int, int]
+    approaches: Sequence[Approach], window: CountWindow, limits_ms: tuple[int, int]
 ) -> list[list[int]]:
     """Returns, for each true crossing of each of *approaches*, what must be added to its time so
     that it fits the counts. All are within *limits_ms*, and 0 unless the evidence is clear."""
@@ -98,7 +98,7 @@ def _likeliest_course(evidence: NDArray[np.float64], unshifted: int) -> list[int
     return course[-2::-1] if origins else []
 
 
-def pairs_of(approach: Approach, shifts_ms: Sequence[int], window: Window) -> dict[int, int]:
+def pairs_of(approach: Approach, shifts_ms: Sequence[int], window: CountWindow) -> dict[int, int]:
     """Returns the index of the count of each paired crossing, by its index."""
     true_ms = [at_ms + shift for (at_ms, _), shift in zip(approach.true, shifts_ms, strict=True)]
     true_labels = [label.casefold() for _, label in approach.true]

@@ -50,11 +50,6 @@ def application(file: str) -> edge.Application[Any]:
     return edge.app(name=name, deadline=_DEADLINE)(script)
 
 
-def has_given_up(reason: str) -> bool:
-    """Returns whether a frame's *reason* says that its script is not restarted any more."""
-    return reason.partition(": ")[2].startswith(f"restarted {RESTARTS} times and failed again: ")
-
-
 # The source of this class is part of the operator id of every script, so even a rename changes it.
 @edge.operator(version=1, stateful=True)
 class Script:

@@ -64,6 +64,7 @@ RULES = {
     "POST /api/imports": Rule("author", "/api/imports?source=theirs", LIST, owned=True),
     "DELETE /api/cameras/{id:int}": Rule("admin", "/api/cameras/9", status=404),
     "DELETE /api/cameras": Rule("admin", body={"cameras": [9]}),
+    "POST /api/tags": Rule("admin", body={"are_separate": True}),
     "POST /api/tiles": Rule("admin", body={"url": ""}),
     # 409: the owner's job is using the list's camera.
     "DELETE /api/imports": Rule("author", "/api/imports?source=theirs", owned=True, status=409),

@@ -15,9 +15,10 @@ from typing import NamedTuple
 from edgesdk.capture import parse_source
 from edgesdk.capture.network.reachability import UNREACHABLE
 from edgesdk.errors import EdgeError
+from edgesdk.runtime.scripts.reasons import is_script_error
 from edgesdk.support.redaction import redact
 
-__all__ = ["LOCAL", "Reasons", "camera_error", "is_script_error", "without_addresses"]
+__all__ = ["LOCAL", "Reasons", "camera_error", "without_addresses"]
 
 LOCAL = ("file:", "v4l2:", "gst:")
 """The schemes of the addresses that errors quote without their scheme."""
@@ -29,10 +30,8 @@ _ADDRESS = re.compile(rf"{_URL}.*?(?=: |:?$)", re.IGNORECASE | re.MULTILINE)
 _MENTION = re.compile(
     rf"{_URL}|\b(?:file|gst|v4l2|ring|synthetic):\S|\bthe camera(?:[;,]\S|[^:]*: )", re.IGNORECASE
 )
-# A frame's reason begins with its node. The sandbox has no address, so it cannot quote a camera.
-_SCRIPT_ERROR = re.compile(r"[\w.-]+: (?:restarted \d+ times and failed again: )?script\.py: ")
-# But an author may have written one into the script. A string with a URL is hidden up to its end,
-# because it may be a pipeline with a password of its own.
+# A script's sandbox knows no address, but its author may have written one into it. A string with a
+# URL is hidden up to its end, because it may be a pipeline with a password of its own.
 _SCRIPT_URL = re.compile(
     rf"""(?:(?<!\w)[rbf]{{0,2}}(?P<quote>["'])[^"']*?)?(?P<scheme>{_URL})"""
     r"""(?(quote).*?(?=(?P=quote)(?:[\s,)]|$)|$)|\S*)""",
@@ -99,11 +98,6 @@ _UNKNOWN = "an error occurred; only admins see its details"
 def without_addresses(text: str) -> str:
     """Returns *text* without the URLs in it. For admins; others get :func:`camera_error`."""
     return _ADDRESS.sub("the camera", text)
-
-
-def is_script_error(text: str) -> bool:
-    """Returns whether the reason *text* comes from an uploaded script."""
-    return _SCRIPT_ERROR.match(text) is not None
 
 
 def camera_error(text: str, *, admin: bool) -> str:

@@ -19,7 +19,7 @@ from typing import Any
 
 import msgspec
 
-from edgesdk.fleet.portal.cameras.errors import is_script_error
+from edgesdk.runtime.scripts.reasons import is_script_error
 from edgesdk.support.files import GrowingFile
 from edgesdk.support.web.spreadsheet import csv_chunks
 

@@ -21,7 +21,7 @@ import msgspec
 from edgesdk.core.limits import memory_bytes
 from edgesdk.errors import PortalError
 from edgesdk.fleet.portal.accounts import Accounts, User
-from edgesdk.fleet.portal.cameras.errors import is_script_error, without_addresses
+from edgesdk.fleet.portal.cameras.errors import without_addresses
 from edgesdk.fleet.portal.cameras.fetch import with_option
 from edgesdk.fleet.portal.cameras.store import Cameras
 from edgesdk.fleet.portal.database import Database
@@ -41,7 +41,7 @@ from edgesdk.fleet.portal.jobs.rows import (
 )
 from edgesdk.fleet.portal.programs import Programs
 from edgesdk.planner.prices import builtin_prices
-from edgesdk.runtime.scripts.application import has_given_up
+from edgesdk.runtime.scripts.reasons import has_given_up, is_script_error
 from edgesdk.support.background import BackgroundLoop, loop_time
 from edgesdk.support.redaction import redact
 
@@ -456,7 +456,7 @@ def _lasting_failure(row: sqlite3.Row, process: JobProcess, now: float) -> str:
     awaits_cameras = len(reasons) < len(json.loads(row["cameras"]))
     if not reasons or (awaits_cameras and now < row["started"] + _CONNECT_S):
         return ""
-    is_lasting = all(is_script_error(reason) and has_given_up(reason) for reason in reasons)
+    is_lasting = all(has_given_up(reason) for reason in reasons)
     return reasons[0] if is_lasting else ""
 
 
