@@ -76,7 +76,7 @@ class HeldClips:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._open_clips: dict[str, _OpenClip] = {}
-        self._timer: threading.Timer | None = None
+        self._is_expiring = False
 
     def join(
         self, camera: str, parts: Sequence[PreparedClip], segments: Sequence[VideoSegment]
@@ -158,12 +158,18 @@ class HeldClips:
                 if size <= _HELD_BYTES and is_recent and not open_clip.is_deleted():
                     self._open_clips[name] = open_clip
 
-            if self._timer is not None:
-                self._timer.cancel()
-            if self._open_clips:
-                self._timer = threading.Timer(_HELD_SECONDS / 10, self._expire)
-                self._timer.daemon = True
-                self._timer.start()
+            if self._open_clips and not self._is_expiring:
+                self._is_expiring = True
+                threading.Thread(target=self._expire_all, name="held clips", daemon=True).start()
+
+    def _expire_all(self) -> None:
+        while True:
+            time.sleep(_HELD_SECONDS / 10)
+            self._expire()
+            with self._lock:
+                if not self._open_clips:
+                    self._is_expiring = False
+                    return
 
 
 class ClipStore(HeldClips):
