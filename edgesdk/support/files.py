@@ -195,7 +195,7 @@ class GrowingFile:
                 yield line
 
 
-def natural_order(path: PurePath) -> list[int | str]:
+def natural_order(path: PurePath) -> list[object]:
     """Returns a key that sorts ``frame2`` before ``frame10``."""
     parts = re.split(r"(\d+)", str(path))
     return [int(part) if position % 2 else part for position, part in enumerate(parts)]

@@ -118,7 +118,7 @@ class SearchedTracks:
         """
         times_us = {}
         for files in result_files(hour.folder):
-            if files.lines and time.time() - os.stat(files.path(".jsonl")).st_mtime < _GROWING_S:
+            if files.lines and _is_growing(files.path(".jsonl")):
                 last_result = self._index_for(hour).header(files).outline.last
                 times_us[files.app] = 0 if last_result is None else last_result.utc_us
         return times_us
@@ -131,6 +131,13 @@ class SearchedTracks:
         if self._recent[0] != current_hour:
             self._recent = current_hour, self.new_index()
         return self._recent[1]
+
+
+def _is_growing(path: str) -> bool:
+    try:
+        return time.time() - os.stat(path).st_mtime < _GROWING_S
+    except FileNotFoundError:  # it has just been packed
+        return False
 
 
 def _frames_bytes(folder: str) -> int:
