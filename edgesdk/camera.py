@@ -22,6 +22,7 @@ import contextlib
 import os
 import socket
 import struct
+import sys
 import threading
 import time
 from typing import Any
@@ -39,10 +40,8 @@ __all__ = ["FrameHeader", "ScriptAnswer", "Video", "open", "save"]
 SOCKET = "EDGESDK_CAMERA"
 """The environment variable that holds the file descriptor of the socket to the node."""
 LENGTH = struct.Struct("<I")
-# After release(), a script may save more, fail, or open its video again. It counts as ended once it
-# has a result and has been idle for this long, and in any case before the node's 10 s are over.
-_IDLE_S = 2.0
-_IDLE_CPU_S = 0.05
+# After release(), a script may save more, fail, or open its video again. Its frame's result waits
+# for that, but must be sent before the node's 10 s are over.
 _LAST_ANSWER_S = 8.0
 
 
@@ -75,7 +74,7 @@ class Video:
         self._next: NDArray[np.uint8] | None = None
         self._fields: dict[str, Any] = {}
         self._received_s = time.monotonic()
-        self._reopened: threading.Event | None = None  # while it is released
+        self._release_timer: threading.Timer | None = None  # while it is released
         self._finishing = threading.RLock()
 
     @property
@@ -102,15 +101,18 @@ class Video:
         return self._next is not None, self._next
 
     def open(self, *ignored: object, **keywords: object) -> bool:
-        """Goes on with the next frame after :meth:`release`. The camera is open from the start."""
+        """Goes on with the next frame after :meth:`release`, and exits the script if the stream has
+        ended meanwhile. The camera is open from the start."""
         with self._finishing:
-            if self._reopened is not None:
-                self._reopened.set()
-                self._reopened = None
+            timer, self._release_timer = self._release_timer, None
+        if timer is not None:
+            timer.cancel()
+            if not self.grab():
+                sys.exit(0)  # it would take the end of its job for a missing camera
         return self.isOpened()
 
     def isOpened(self) -> bool:
-        return self._connection is not None and self._reopened is None
+        return self._connection is not None and self._release_timer is None
 
     def getBackendName(self) -> str:
         return "edgesdk"
@@ -141,25 +143,24 @@ class Video:
         return False
 
     def release(self) -> None:
-        """Stops reading frames until :meth:`open`. The last frame's result waits for the script's
-        end, unless the script has saved something and is idle for 2 s."""
+        """Stops reading frames until :meth:`open`. A script that has neither done that nor exited
+        8 s after it got its last frame is ended, and starts anew for the next."""
         if self.isOpened():
-            self._reopened = threading.Event()
-            threading.Thread(
-                target=self._finish_when_idle, args=[self._reopened], daemon=True
-            ).start()
+            left_s = self._received_s + _LAST_ANSWER_S - time.monotonic()
+            self._release_timer = threading.Timer(left_s, self._exit_if_released)
+            self._release_timer.daemon = True
+            self._release_timer.start()
 
-    def _finish_when_idle(self, reopened: threading.Event) -> None:
-        end_s = self._received_s + _LAST_ANSWER_S
-        while time.monotonic() < end_s:
-            used_s = time.process_time()
-            if reopened.wait(min(_IDLE_S, end_s - time.monotonic())):
-                return
-            if self._fields and time.process_time() - used_s < _IDLE_CPU_S:
-                break
+    def _exit_if_released(self) -> None:
         with self._finishing:
-            if not reopened.is_set():
+            if self._release_timer is threading.current_thread() and self._connection is not None:
+                print(
+                    f"The video was still released {_LAST_ANSWER_S:g} s after its last frame, so "
+                    "the script starts anew. To avoid that, keep the video open.",
+                    flush=True,
+                )
                 self.finish()
+                os._exit(0)
 
     def save(self, fields: dict[str, Any]) -> None:
         """Adds *fields* to the frame's result."""
@@ -175,7 +176,7 @@ class Video:
 
     def _prefetch(self) -> None:
         """Prefetches the next frame, unless the stream has ended."""
-        if self._next is not None or self._connection is None or self._reopened is not None:
+        if self._next is not None or self._connection is None or self._release_timer:
             return
         self._send_answer(ended=False)
         self._next = self._receive_frame()

@@ -48,7 +48,7 @@ LAST_ERROR = re.compile(r"^.*\.scripts\.sandbox: failed after its last frame: (.
 
 _log = logging.getLogger(__name__)
 _printing: set[ScriptProcess] = set()  # those that run and keep their output
-_EXIT_S = 3.0
+_EXIT_S = 8.0
 _LEVELS = 32
 _PRINTED = 2000  # bytes per frame
 _STDERR_TAIL_BYTES, _PIPE = 4096, 1 << 16
@@ -260,7 +260,7 @@ class ScriptProcess:
 
     def finish(self) -> None:
         """Ends the script without blocking. One that keeps its output first sees the end of its
-        stream and gets 3 s to exit; what it prints is logged. Thread-safe and idempotent."""
+        stream and gets 8 s to exit; what it prints is logged. Thread-safe and idempotent."""
         if not self._owner.is_current:  # the exit of a forked child calls it too
             return
         if self.ended or not self._keeps_output:
@@ -360,7 +360,9 @@ class ScriptProcess:
             for line in self._take_printed().splitlines():
                 _log.warning("after frame %d: %s", self._last_frame_us, line)
             with suppress(subprocess.TimeoutExpired):
-                if self._process.wait(max(0.0, self._exit_by - time.monotonic())):
+                code = self._process.wait(max(0.0, self._exit_by - time.monotonic()))
+                # It is not at fault if we have killed it, or have started it just before the end.
+                if code > 0 and self._last_frame_us:
                     _log.warning(
                         "failed after its last frame: %s", self._exit_reason().splitlines()[0]
                     )

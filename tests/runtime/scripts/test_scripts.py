@@ -92,9 +92,15 @@ def test_output_after_the_video_is_released_is_kept(tmp_path: Path) -> None:
 
 
 def test_a_script_may_pause_before_it_opens_its_video_again(tmp_path: Path) -> None:
-    body = "import time\nvideo.read()\nvideo.release()\ntime.sleep(2.5)\nvideo = camera.open()"
-    look = looker(write(tmp_path, f"{body}{LOOP}    camera.save(looped=True)"))
+    body = "import time\nvideo.read()\ncamera.save(probe=1)\nvideo.release()\ntime.sleep(2.5)\n"
+    look = looker(write(tmp_path, f"{body}video = camera.open(){LOOP}    camera.save(looped=1)"))
     assert ["looped" in look() for _ in range(3)] == [False, True, True]
+
+
+def test_a_script_that_polls_with_long_pauses_starts_anew(tmp_path: Path) -> None:
+    body = "import time\nvideo.read()\ncamera.save(seen=1)\nvideo.release()\ntime.sleep(600)"
+    look = looker(write(tmp_path, body))
+    assert [look()["seen"] for _ in range(2)] == [1, 1]
 
 
 def test_output_after_the_end_of_the_stream_is_logged(
