@@ -20,6 +20,8 @@ log = logging.getLogger(__name__)
 
 _FORMAT = 1
 _MAX_BYTES = 4 << 20
+_STEP_S = 60.0  # of a forecast
+_ENDLESS_S = 1e9
 _ROUNDING_ERROR = 1e-9
 
 
@@ -116,17 +118,24 @@ class Budget:
                 to_terminate.append(machine)
         return to_terminate
 
-    def covered_until(self, now_s: float) -> dict[str, float]:
-        """Returns when each machine must end, so that the budget holds if all run on till then."""
-        further_s = self._further_s(now_s, 0.0)
-        return {
-            machine: since_s + self._periods(since_s, now_s) * self.billed_s + further_s
-            for machine, (_, since_s) in self._running.items()
-        }
+    def covered_until(self, now_s: float, within_s: float) -> dict[str, float]:
+        """Returns the end of each machine's last period, if all run until :meth:`must_stop` names
+        them, when it is asked with *within_s*."""
+        future = Budget(self.usd, billed_s=self.billed_s)
+        future._ended_usd, future._running = self._ended_usd, dict(self._running)
+        ends_s = dict.fromkeys(self._running, now_s + _ENDLESS_S)
+        at_s = now_s
+        while at_s < now_s + _ENDLESS_S and any(one.price for one in future._running.values()):
+            for machine in future.must_stop(at_s, max(within_s, _STEP_S)):
+                since_s = self._running[machine].since_s
+                ends_s[machine] = since_s + self._periods(since_s, at_s) * self.billed_s
+                future.returned(machine, at_s)
+            at_s += max(_STEP_S, future._further_s(at_s, 0.0) - self.billed_s - within_s)
+        return ends_s
 
     def covered_for_new(self, price: float, planned_price: float, now_s: float) -> float:
-        """Returns the same for a further machine at *price*, in seconds from now. The whole fleet
-        may soon cost *planned_price* dollars per hour."""
+        """Returns for how many seconds a further machine at *price* can run beside all others. The
+        whole fleet may soon cost *planned_price* dollars per hour."""
         running_price = sum(rental.price for rental in self._running.values())
         return self.billed_s + self._further_s(now_s, max(price, planned_price - running_price))
 

@@ -15,16 +15,21 @@ _SAME_END_S = 30.0
 
 
 class BudgetLeases:
-    """Sends the ends of the leases through *ask*, whenever *budget* changes them."""
+    """Sends the ends of the leases through *ask*, whenever *budget* changes them. The manager
+    itself terminates an instance *ahead_s* before that."""
 
-    def __init__(self, budget: Budget, ask: Ask) -> None:
+    def __init__(self, budget: Budget, ask: Ask, ahead_s: float) -> None:
         self._budget = budget
         self._ask = ask
+        self._ahead_s = ahead_s
+        self._ends_s: dict[str, float] = {}
         self._sent_s: dict[str, float] = {}
 
     def renew(self, addresses: Mapping[str, tuple[str, int]], now_s: float) -> None:
         """Tells the machines at *addresses*. One that does not answer is told at the next call."""
-        ends_s = self._budget.covered_until(now_s)
+        if self._ends_s.keys() != set(self._budget.machines):
+            self._ends_s = self._budget.covered_until(now_s, self._ahead_s)
+        ends_s = self._ends_s
         self._sent_s = {
             machine: sent_s
             for machine, sent_s in self._sent_s.items()
@@ -32,7 +37,7 @@ class BudgetLeases:
         }
 
         def send(machine: str) -> None:
-            request = LeaseRequest(paid_for_s=ends_s[machine] - now_s)
+            request = LeaseRequest(paid_for_s=max(0.0, ends_s[machine] - now_s))
             self._ask(addresses[machine], LEASE.verb, msgspec.to_builtins(request))
 
         due = sorted(addresses.keys() & ends_s.keys() - self._sent_s.keys())

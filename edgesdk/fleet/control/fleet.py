@@ -72,7 +72,7 @@ class FleetController:
     def __post_init__(self) -> None:
         # The machine types by name, in the order of the autoscaler's type indices.
         self.kinds = _machine_types(self.problem)
-        self._leases = BudgetLeases(self.budget, self.ask)
+        self._leases = BudgetLeases(self.budget, self.ask, self.settings.boot_s)
         self.autoscaler = Autoscaler(tuple(self.kinds.values()), self.settings)
         self.state = FleetState(self.streams, _initial_arrays(self.problem, self.streams))
         self.migrations = 0

@@ -28,6 +28,23 @@ def test_a_planned_fleet_ends_within_its_budget_and_uses_it(prices, usd):
     assert usd - sum(prices) - 1e-6 < spent <= usd + 1e-6
 
 
+@given(st.lists(st.sampled_from([0.17, 1.2, 3.06]), min_size=1, max_size=4), st.floats(13, 30))
+def test_no_lease_ends_before_a_living_manager_would_end_its_machine(prices, usd):
+    budget = Budget(usd)
+    for number, price in enumerate(prices):
+        budget.record_launch(str(number), price, 610 * number)
+    ends_s = budget.covered_until(2000, 120)
+    hours = [(ends_s[str(number)] - 610 * number) / HOUR for number in range(len(prices))]
+    assert sum(price * count for price, count in zip(prices, hours, strict=True)) <= usd + 1e-6
+
+    now_s = 2000
+    while budget.machines:
+        assert all(now_s < ends_s[machine] for machine in budget.machines)
+        for machine in budget.must_stop(now_s, 120):
+            budget.returned(machine, now_s)
+        now_s += 100
+
+
 def test_a_further_machine_shortens_all_leases_and_a_silent_one_is_told_later():
     budget, told, silent = Budget(10), {}, {"b"}
 
@@ -36,7 +53,7 @@ def test_a_further_machine_shortens_all_leases_and_a_silent_one_is_told_later():
             raise EdgeError("no answer")
         told[address[0]] = body["paid_for_s"] / HOUR
 
-    leases = BudgetLeases(budget, ask)
+    leases = BudgetLeases(budget, ask, 120)
     addresses = {name: (name, 7440) for name in "ab"}
     budget.record_launch("a", 1, 0)
     leases.renew(addresses, 0)
@@ -45,7 +62,7 @@ def test_a_further_machine_shortens_all_leases_and_a_silent_one_is_told_later():
     leases.renew(addresses, 2 * HOUR)
     silent.clear()
     leases.renew(addresses, 2 * HOUR)
-    assert told == {"a": 3, "b": 4}
+    assert told == {"a": 4, "b": 4}
 
 
 @pytest.mark.parametrize(("paid_for_s", "action"), [(HOUR, "sleep"), (0, "poweroff")])
