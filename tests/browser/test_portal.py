@@ -307,10 +307,11 @@ def test_an_admin_confirms_old_tags_and_changes_their_own_password(page, site):
     sign_in(page, site)
     assert_fits(page)
     page.get_by_role("link", name="confirm their tags").click()
-    row = page.get_by_role("row", name="Acme Rivals")
+    row = page.get_by_role("row", name="Acme, Rivals")
     expect(row).to_contain_text("5")
     assert_fits(page)
     row.get_by_role("button", name="One tag").click()
+    confirm(page, "Join")
     expect(page.locator("#doubtful")).to_be_hidden()
     assert len(site.parts.cameras.find({"tag": "Acme Rivals"})) == 5
 

@@ -157,24 +157,30 @@ def test_a_script_keeps_its_one_image_and_then_fails_for_good(demo_portal):
 
 
 LOOP = "while (frame := video.read()[1]) is not None:\n    cv2.imshow(winname='all', mat=frame)\n"
-SCRIPTS = {
-    "ValueError: late": f"{LOOP}video.release()\nraise ValueError('late')",
-    "exited with code 3": "cv2.imshow('one', video.read()[1])\nvideo.release()\nsys.exit(3)",
-    "": "video.read()\nvideo.release()\ncv2.namedWindow('all', flags=0)\n"
-    f"video = cv2.VideoCapture(0, apiPreference=cv2.CAP_ANY)\n{LOOP}"
-    "    cv2.imwrite(filename='still.jpg', img=frame)\nvideo.release()",
-}
+SNAPSHOT = "cv2.imshow('all', frame := video.read()[1]); cv2.imwrite('still.jpg', frame)"
+SCRIPTS = [
+    ("ValueError: late", f"{LOOP}video.release()\nraise ValueError('late')"),
+    ("exited with code 3", f"{SNAPSHOT}\nvideo.release()\nsys.exit(3)"),
+    (
+        "",
+        "video.read()\nvideo.release()\ncv2.namedWindow('all', flags=0)\n"
+        f"video = cv2.VideoCapture(0, apiPreference=cv2.CAP_ANY)\n{LOOP}"
+        "    cv2.imwrite(filename='still.jpg', img=frame)\nvideo.release()",
+    ),
+    ("", f"{SNAPSHOT}\nvideo.release()"),
+    ("", f"while True:\n    {SNAPSHOT}; video.release(); time.sleep(1); video.open(0)"),
+]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("error", SCRIPTS)
-def test_a_job_is_done_only_if_its_script_never_failed(demo_portal, error):
+@pytest.mark.parametrize(("error", "body"), SCRIPTS)
+def test_a_job_is_done_only_if_its_script_never_failed(demo_portal, error, body):
     try:
         check_sandbox()
     except ProgramError as refusal:
         pytest.skip(f"scripts need bubblewrap: {refusal}")
     author = demo_portal.client("author")
-    script = f"import sys, cv2\nvideo = cv2.VideoCapture(0)\n{SCRIPTS[error]}\n"
+    script = f"import sys, time, cv2\nvideo = cv2.VideoCapture(0)\n{body}\n"
     author.post("/api/programs?name=mine", content=script).raise_for_status()
     author.post("/api/jobs", json={"program": "mine", "cameras": [1], "fps": 2, "seconds": 5})
 
@@ -193,6 +199,17 @@ def test_an_interrupted_job_says_for_how_long(tmp_path):
     process = JobProcess(tmp_path)
     process.frame_counter.fps = 1
     assert final_state({}, process) == ("done", "it was interrupted, so 44 s have no results")
+
+
+@pytest.mark.parametrize(("times_s", "is_noted"), [([0, 1, 46, 47], True), ([0, 45, 90], False)])
+def test_a_freeze_is_an_interruption_but_a_slow_camera_is_none(tmp_path, times_s, is_noted):
+    file = write_results(tmp_path, times_s, {"output": {}})
+    records = [json.loads(line) for line in file.read_text().splitlines()]
+    lines = [json.dumps({**record, "sequence": number}) for number, record in enumerate(records)]
+    file.write_text("\n".join(lines) + "\n")
+    process = JobProcess(tmp_path)
+    process.frame_counter.fps = 1
+    assert ("44 s have no results" in final_state({"starts": 1}, process)[1]) == is_noted
 
 
 def test_results_expire_with_time_but_not_with_a_wrong_clock(tmp_path, monkeypatch):

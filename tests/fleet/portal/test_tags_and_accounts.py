@@ -227,6 +227,7 @@ def test_no_import_erases_tags_unasked(portal):
     assert tags_after(f"url,Customer\n{url},Acme\n", "&column.tags=Customer") == ["Acme"]
     assert tags_after(f"url,Customer\n{url},Globex\n") == ["Globex"]
     assert tags_after(f"url,name\n{url},Gate\n") == ["Globex"]
+    assert tags_after(f"url,Customer\n{url},Initech\n") == ["Initech"]
     assert tags_after(f"url,name\n{url},Gate\n", "&unset=tags") == []
 
 

@@ -5,12 +5,11 @@ from __future__ import annotations
 import sqlite3
 
 from edgesdk.fleet.portal.jobs.process import JobProcess
-from edgesdk.fleet.portal.jobs.results import failures, newest
+from edgesdk.fleet.portal.jobs.results import MIN_GAP_S, failures, newest
 from edgesdk.runtime.scripts.sandbox import LAST_ERROR
 from edgesdk.support.durations import format_seconds
 
 _LOG_BYTES = 64 << 10
-_MIN_NOTED_GAP_S = 5.0
 
 
 def final_state(row: sqlite3.Row, process: JobProcess) -> tuple[str, str]:
@@ -21,8 +20,8 @@ def final_state(row: sqlite3.Row, process: JobProcess) -> tuple[str, str]:
             return "failed", camera.script_error
     if last_error := LAST_ERROR.search(process.log_tail(_LOG_BYTES)):
         return "failed", (
-            f"{row['program']}: script.py: {last_error[1]} (after the end of its video, when "
-            "read() returns False and no frame; the results until then are kept)"
+            f"{row['program']}: script.py: {last_error[1]} (this happened after the job had "
+            "ended and read() had returned False; its results are kept)"
         )
 
     # All results count: after a restart, the last run may have covered only a second.
@@ -34,7 +33,7 @@ def final_state(row: sqlite3.Row, process: JobProcess) -> tuple[str, str]:
         return "failed", next(iter(failures(last_records).values()), too_late)
 
     missed_s = min((camera.missed_s for camera in cameras), default=0.0)
-    if missed_s >= _MIN_NOTED_GAP_S:
+    if missed_s >= MIN_GAP_S:
         return "done", f"it was interrupted, so {format_seconds(round(missed_s))} have no results"
     was_restarted = row["starts"] > 1 and not row["on_nodes"] and row["rented_usd"] is None
     return "done", "it was interrupted, and has no results for that time" if was_restarted else ""

@@ -6,6 +6,7 @@ import base64
 import binascii
 import io
 import itertools
+import math
 import re
 import threading
 import zipfile
@@ -49,6 +50,9 @@ _RECORDS_PER_CHUNK = 200
 _ZIP_CHUNK_BYTES = 256 << 10
 _FIXED_COLUMNS = ("camera_id", "camera", "latitude", "longitude", "time", "state", "reason")
 _IMAGE = re.compile(rb'"type": ?"picture"')
+MIN_GAP_S = 5.0
+"""A shorter time without frames is no interruption."""
+_UNUSUAL_PAUSE = 5  # in a camera's shortest intervals, since some send an image only each minute
 _JITTER = 0.25  # the fraction of a period by which a frame may be early
 
 
@@ -94,7 +98,7 @@ class CameraProgress:
     held: the frames that arrived and were due between records. A gate has held them.
     failure: the reason, if the program failed on the last frame that it got.
     script_error: the first reason for which its script has failed.
-    missed_s: the time for which it had no frames, between two connections or processes.
+    missed_s: the time for which it had no frames, between two connections or in a long pause.
     """
 
     first_s: float
@@ -105,6 +109,7 @@ class CameraProgress:
     script_error: str = ""
     missed_s: float = 0.0
     _previous: _FinalState | None = None
+    _shortest_s: float = math.inf  # between two records
 
     def add(self, record: _FinalState, fps: float) -> None:
         time_s = record.captured.utc_ns / 1e9
@@ -114,6 +119,10 @@ class CameraProgress:
             arrived = record.sequence - previous.sequence
             due = int((time_s - self.last_s) * fps + _JITTER)
             self.held += max(0, min(arrived, due) - 1)
+            step_s = time_s - self.last_s
+            if fps and step_s > max(MIN_GAP_S, _UNUSUAL_PAUSE * self._shortest_s):
+                self.missed_s += max(0, due - max(1, arrived)) / fps
+            self._shortest_s = min(self._shortest_s, step_s)
         elif previous is not None and fps:
             self.missed_s += max(0.0, time_s - self.last_s - 1 / fps)
         self._previous = record

@@ -67,5 +67,7 @@ def described(row: sqlite3.Row) -> dict[str, Any]:
 
 def described_without_results(row: sqlite3.Row) -> dict[str, Any]:
     """Returns the summary of a job for an owner who may no longer see one of its cameras."""
-    reason = "your account has lost one of its cameras, so it has no results for you; ask an admin"
+    reason = (
+        "your account cannot see one of its cameras, so it has no results for you; ask an admin"
+    )
     return {**described(row), "reason": reason, "kept_until": None, "withheld": True}

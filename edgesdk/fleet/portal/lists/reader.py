@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from edgesdk.errors import PortalError, UsageError
@@ -84,12 +84,12 @@ def read_camera_list(
     camera_list.notes += table.notes
     camera_list.examples = {column: _examples(column, cells) for column, cells in samples.items()}
 
-    camera_list.assigned = {
-        **{name: one for name, one in (remembered or {}).items() if one is None or one in samples},
-        **(columns or {}),
-    }
+    camera_list.assigned = {**(remembered or {}), **(columns or {})}
+    usable = {name: one for name, one in (remembered or {}).items() if one in (None, *samples)}
+    if "tags" in camera_list.assigned and "tags" not in (columns or {}):
+        camera_list.notes += _notes_on_tags(camera_list.assigned["tags"], samples)
     try:
-        choice = choose_columns(samples, camera_list.assigned)
+        choice = choose_columns(samples, {**usable, **(columns or {})})
     except PortalError as error:  # the user can assign another column
         camera_list.columns = {"uri": ""}
         camera_list.mistakes = [str(error)]
@@ -174,3 +174,11 @@ def _samples(rows: Sequence[ListRow]) -> dict[str, list[str]]:
 
 def _examples(column: str, cells: Sequence[str]) -> list[str]:
     return ["…" if is_secret(column) else public_text(text)[:60] for text in cells[:3]]
+
+
+def _notes_on_tags(remembered: str | None, present: Container[str]) -> list[str]:
+    if remembered is None:
+        return ["No column is read as tags, as at the last import."]
+    if remembered not in present:
+        return [f"The column {remembered!r}, which had the tags at the last import, is missing."]
+    return []

@@ -50,15 +50,21 @@ async function deleteList(source, count) {
 
 function showDoubtfulTags(groups) {
   const rows = groups.map(({ tags, cameras: count }) => {
-    const choice = (text, areSeparate) => make("button", { type: "button", text, on: { click: changing(() => post("tags", { tags, are_separate: areSeparate })) } });
+    const decide = (areSeparate) => changing(async () => {
+      if (!areSeparate && !(await confirmed(`Make “${tags.join(" ")}” one tag?`, "Only accounts with that whole tag will see these cameras.", "Join"))) return;
+      await post("tags", { tags, are_separate: areSeparate });
+    });
+    const choice = (text, areSeparate) => make("button", { type: "button", text, on: { click: decide(areSeparate) } });
     const choices = make("span", { className: "row" }, choice("Separate tags", true), choice("One tag", false));
-    return make("tr", {}, make("td", { text: tags.join(" ") }), make("td", { text: number(count) }), make("td", {}, choices));
+    return make("tr", {}, make("td", { text: tags.join(", ") }), make("td", { text: number(count) }), make("td", {}, choices));
   });
   byId("doubtful").hidden = !rows.length;
   byId("doubtful").querySelector("tbody").replaceChildren(...rows);
 }
 
-byId("all-separate").addEventListener("click", changing(() => post("tags", { are_separate: true })));
+byId("all-separate").addEventListener("click", changing(async () => {
+  if (await confirmed("Are all of these separate tags?", "Each account will see the cameras that list its tag here.", "Confirm")) await post("tags", { are_separate: true });
+}));
 
 // ---- the map's tiles
 

@@ -74,6 +74,8 @@ def _import(call: Call) -> Any:
         report["notes"] = [*_access_notes(plan, tags), *report["notes"]]
         if not camera_list.states_tags and any(row["tags"] for row, _, _ in plan.matched):
             report["notes"].append("The list has no column of tags, so the stored tags are kept.")
+        elif tags and any(row["has_doubtful_tags"] for row, _, _ in plan.matched):
+            report["notes"].append("This confirms the cameras' tags, so their accounts see them.")
         rows = [_preview_row(camera) for camera in camera_list.cameras[:_PREVIEW_ROWS]]
         return {**report, "would": plan.counts(), "edits_kept": plan.kept, "preview": rows}
 
