@@ -8,6 +8,7 @@ from edgesdk.capture import parse_source
 from edgesdk.capture.frames import CameraRefusal
 from edgesdk.capture.network import shared_login
 from edgesdk.capture.network.shared_login import LoginTable, SharedLogin
+from edgesdk.capture.policies.logins import AccountState
 from edgesdk.capture.policies.reconnection import ReconnectionDelays
 
 
@@ -82,3 +83,27 @@ def test_a_channel_without_the_right_keeps_no_other_out(recorder):
         recorder.due_s[5] = 0.0  # its connection has dropped
         recorder.run(1)
         assert 5 not in recorder.due_s
+
+
+def test_a_channel_that_has_streamed_through_anothers_refusals_returns_at_once(recorder):
+    recorder.run(5)
+    recorder.refused, recorder.due_s[0] = {0}, 0.0
+    recorder.run(200)
+    recorder.due_s[5] = 0.0
+    recorder.run(1)
+    assert list(recorder.due_s) == [0]
+
+
+def test_channels_that_all_drop_after_a_change_of_the_password_add_one_login(recorder):
+    recorder.run(5)
+    recorder.refused, recorder.due_s[0] = set(range(8)), 0.0
+    recorder.run(200)
+    before = len(recorder.refusals_s)
+    recorder.due_s |= {channel: recorder.now_s + channel / 2 for channel in range(1, 8)}
+    recorder.run(100)
+    assert len(recorder.refusals_s) == before + 1
+
+
+def test_the_others_wait_for_a_refusal_that_takes_seconds():
+    account = AccountState()
+    assert [account.take_turn(1, 100.0), account.take_turn(2, 104.0)] == ["go", "wait"]

@@ -41,7 +41,7 @@ class LoginTable:
 
 
 class SharedLogin:
-    """Connects the stream *source* in its turn among those with its host, user and password.
+    """Connects the stream *source* in its turn among those with its host, port, user and password.
 
     *table* is the path of a :class:`LoginTable`. Without that, it connects at once.
     """
@@ -50,11 +50,11 @@ class SharedLogin:
         self._source = source
         self._stream = secrets.randbits(32) + 1
         self._is_denied_alone = False  # as a channel for which the account has no right
+        self._was_connected = False
         self._table = self._key = ""
         if source.is_network_camera and (url := split_url(source.location)).password:
             self._table = table
-            account = msgspec.json.encode([url.hostname, url.username, url.password])
-            self._key = hashlib.sha256(account).hexdigest()
+            self._key = hashlib.sha256(url.netloc.removesuffix(":554").encode()).hexdigest()
 
     def connect(
         self,
@@ -67,6 +67,9 @@ class SharedLogin:
         has_reported = False
         while not self._is_denied_alone:
             with self._account() as account:
+                if self._was_connected:
+                    self._was_connected = False
+                    account.note_drop(time.monotonic())
                 turn = account.take_turn(self._stream, time.monotonic())
             if turn == "go":
                 break
@@ -83,6 +86,7 @@ class SharedLogin:
             self._note_error(error, began_s)
             raise
         self._is_denied_alone = False
+        self._was_connected = True
         with self._account() as account:
             account.note_success(time.monotonic())
         return connection

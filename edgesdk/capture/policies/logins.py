@@ -10,14 +10,13 @@ from typing import Literal
 
 import msgspec
 
-_TRIAL_S = 1.0  # a camera refuses a login faster than this
-_TRIAL_AFTER_REFUSAL_S = 5.0  # unless it delays its answer to a password that it has refused
+_TRIAL_S = 5.0  # some servers delay a refusal by a few seconds
 _OPEN_S = 3.0  # for which the others may follow a trial that was not refused
 _TURN_S = 0.5  # the refused stream waits this much longer, so that another has the next trial
 
 # Cameras lock an account after about five wrong passwords in a row, but may also refuse the right
 # one while they boot.
-_PAUSES_S = (10.0, 20.0, 35.0, 35.0, 100.0, 300.0)
+_PAUSES_S = (10.0, 20.0, 35.0, 30.0, 45.0, 300.0)
 
 Turn = Literal["go", "wait", "refused"]
 
@@ -34,6 +33,7 @@ class AccountState(msgspec.Struct):
         open_from_s: When the last trial counts as passed, unless it is refused by then.
         accepted_s: When a login has last succeeded.
         paused_until_s: When the pause after the last refusal ends.
+        refused_s: When that refusal was.
         refusals: Their number since a login has succeeded.
         refused_stream: The stream that has had the last of them.
     """
@@ -41,6 +41,7 @@ class AccountState(msgspec.Struct):
     open_from_s: float = -_OPEN_S
     accepted_s: float = -_OPEN_S
     paused_until_s: float = 0.0
+    refused_s: float = 0.0
     refusals: int = 0
     refused_stream: int = 0
 
@@ -51,8 +52,14 @@ class AccountState(msgspec.Struct):
         if now_s < self.open_from_s:
             return "refused" if self.refusals else "wait"
         if now_s >= self.open_from_s + _OPEN_S:
-            self.open_from_s = now_s + (_TRIAL_AFTER_REFUSAL_S if self.refusals else _TRIAL_S)
+            self.open_from_s = now_s + _TRIAL_S
         return "go"
+
+    def note_drop(self, now_s: float) -> None:
+        """Takes the end of a connection. One that has outlasted the last refusal may have a right
+        that the refused stream lacks, so it gets a trial at once."""
+        if now_s >= self.refused_s + _PAUSES_S[0]:
+            self.paused_until_s = min(self.paused_until_s, now_s)
 
     def note_success(self, now_s: float) -> None:
         self.open_from_s = self.accepted_s = now_s
@@ -73,5 +80,6 @@ class AccountState(msgspec.Struct):
         self.open_from_s = -_OPEN_S
         if now_s >= self.paused_until_s:  # or else it is of the same round
             self.refusals += 1
+            self.refused_s = now_s
             self.paused_until_s = now_s + pause_after(self.refusals)
             self.refused_stream = stream
