@@ -192,6 +192,9 @@ def test_counts_have_a_row_per_period_in_the_chosen_hours(tabs, shop):
     assert totals["<west> \N{RIGHTWARDS ARROW} east"] == "4"
     expect(page.get_by_role("link", name="Audit")).to_have_attribute("href", "/audit?camera=avenue")
     assert_fits(page)
+    page.get_by_label("From", exact=True).fill(str(start.date() - timedelta(20)))
+    expect(page.locator("#periods tbody tr")).to_have_count(21)  # too many for quarter hours
+    expect(page.locator("#periods tbody th").last).to_contain_text(f"{start:%H}:45")
 
     events = tabs.open()
     events.goto(f"{shop.url}/events?longer_than=99999999999h")

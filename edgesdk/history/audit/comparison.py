@@ -11,7 +11,13 @@ import numpy as np
 
 from edgesdk.errors import UsageError
 from edgesdk.history.audit.matching import CONFIRMING_FRAMES, SLACK_S
-from edgesdk.history.audit.pairing import Approach, CountWindow, pairs_of, shifts_of
+from edgesdk.history.audit.pairing import (
+    Approach,
+    CountWindow,
+    are_different_kinds,
+    pairs_of,
+    shifts_of,
+)
 from edgesdk.history.audit.tally import CrossingTally, TrueCrossing
 from edgesdk.history.counts.logs import (
     DIRECTIONS,
@@ -203,10 +209,13 @@ class _Judge:
             return
 
         self.report.delay_seconds = self._judge_together(self._directions, _TALLY_SHIFTS_MS)
-        if abs(delay_s := self.report.delay_seconds or 0) > self._noted_from_s:
+        delay_s = self.report.delay_seconds or 0
+        if delay_s > self._noted_from_s:
+            notes.append(f"the tally runs about {delay_s:g} s of video late, which was allowed for")
+        elif delay_s < -SLACK_S:
             notes.append(
-                f"the tally runs about {abs(delay_s):g} s of video "
-                f"{'late' if delay_s > 0 else 'early'}, which was allowed for"
+                f"the tally runs about {-delay_s:g} s of video early, or the counts come that "
+                "late, which was allowed for"
             )
 
     def _judge_together(
@@ -229,18 +238,37 @@ class _Judge:
             is_shifted = abs(shift_ms) > self._noted_from_s * _SECOND_MS
             self._add_extras(one, row, shift_ms if is_shifted else 0, set(pairs.values()))
             self.report.rows.append(row)
+        self._note_changed_delay([ms for shifts_ms in all_shifts_ms for ms in shifts_ms])
         return round(float(np.median(delays_s)), 1) if len(delays_s) > 1 else None
 
+    def _note_changed_delay(self, shifts_ms: Sequence[int]) -> None:
+        changes_s = np.abs(np.subtract(shifts_ms, np.median(shifts_ms or [0]))) / _SECOND_MS
+        if count := int((changes_s > SLACK_S).sum()):
+            self.report.notes.append(
+                f"the delay of {count} of the crossings differs from the usual one by up to "
+                f"{changes_s.max():.1f} s, which was allowed for. Unless you changed the speed "
+                "there, that may hide a miss beside an extra count"
+            )
+
     def _add_misses(
-        self, one: _Direction, row: AuditRow, shifts_ms: Sequence[int], pairs: Container[int]
+        self, one: _Direction, row: AuditRow, shifts_ms: Sequence[int], pairs: Mapping[int, int]
     ) -> None:
         counted_ms = [at_ms for at_ms, _ in one.approach.counted]
+        extras = [one.approach.counted[i] for i in set(range(len(counted_ms))) - {*pairs.values()}]
         for index, (at_ms, label) in enumerate(one.approach.true):
             if index in pairs:
                 continue
             reason = NOT_ANALYSED
             crossed_ms = at_ms + shifts_ms[index]
-            if _is_within(crossed_ms, one.analysed):
+            others = [
+                other
+                for extra_ms, other in extras
+                if -self._window.early_ms <= extra_ms - crossed_ms <= self._window.late_ms
+                and are_different_kinds(label, other)
+            ]
+            if others:
+                reason = f"the count at that time has the class {others[0]}; check which is right"
+            elif _is_within(crossed_ms, one.analysed):
                 reason = self._reason(one.line, row.direction, crossed_ms, counted_ms)
             mistake = AuditMistake("missed", at_ms, row.line, row.direction, label, reason)
             if not self._may_have_moved:

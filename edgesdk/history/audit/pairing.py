@@ -109,8 +109,9 @@ def pairs_of(approach: Approach, shifts_ms: Sequence[int], window: CountWindow) 
 
     def add_pairs(true: list[int], counted: list[int]) -> None:
         def worth(true_position: int, count_position: int, distance: float) -> float:
-            both = {true_labels[true[true_position]], labels[counted[count_position]]}
-            if both & _ON_FOOT and both & _MOTOR_VEHICLES:
+            if are_different_kinds(
+                true_labels[true[true_position]], labels[counted[count_position]]
+            ):
                 return 0.0
             # One exact pair is worth more than two poor ones, which would hide two mistakes.
             return 1 - 0.9 * distance
@@ -125,6 +126,12 @@ def pairs_of(approach: Approach, shifts_ms: Sequence[int], window: CountWindow) 
     other_counts = sorted(set(range(len(labels))) - set(pairs.values()))
     add_pairs([index for index in range(len(true_ms)) if index not in pairs], other_counts)
     return pairs
+
+
+def are_different_kinds(label: str, other: str) -> bool:
+    """Returns whether no detector takes an object of one of these classes for the other."""
+    both = {label.casefold(), other.casefold()}
+    return bool(both & _ON_FOOT and both & _MOTOR_VEHICLES)
 
 
 def _indices_of(label: str, labels: Sequence[str]) -> list[int]:

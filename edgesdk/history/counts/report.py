@@ -37,6 +37,8 @@ from edgesdk.support.speeds import SpeedUnit
 if TYPE_CHECKING:
     from edgesdk.support.snapshot import OwnerPeriod
 
+_WEEK_S = 7 * 24 * 3600
+
 
 class CountFigures(msgspec.Struct, kw_only=True):
     """Holds the counts of one period, in all and by class.
@@ -213,11 +215,14 @@ def merge_counts(
 
 
 def _change_notes(counter: CounterReport, merged: MergedCounter, period: UnixPeriod) -> list[str]:
-    """Returns a note for each time in *period* from which a line's figures mean something else."""
+    """Returns a note for each time from which a line's figures mean something else, in *period* or
+    since the week with which it is compared."""
     notes = []
+    is_compared = bool(counter.previous_total.came_in or counter.previous_total.went_out)
     # Each node of a shared camera notes the same edits, unless it was off.
     for time_s, change in max((part.changes for part in merged.parts), key=len):
-        if period[0] < time_s < period[1]:
+        earlier_s = _WEEK_S if is_compared and change == "reversed" else 0
+        if period[0] - earlier_s < time_s < period[1]:
             moment = f"{datetime.fromtimestamp(time_s):%Y-%m-%d %H:%M}"
             notes.append(
                 f"{counter.title}: the line {counter.name} was reversed at {moment}, so its "

@@ -79,10 +79,18 @@ def test_no_shift_is_invented_for_a_tally_of_other_traffic():
 
 
 def test_a_person_is_never_paired_with_a_car():
-    row = audited([(20.1, "person"), (40.1, "truck")], [(20.3, "car"), (40.3, "car")]).rows[0]
+    report = audited([(20.1, "person"), (40.1, "truck")], [(20.3, "car"), (40.3, "car")])
+    row = report.rows[0]
+    assert "has the class car" in report.mistakes[0].reason
     assert (row.matched, row.missed, row.extra, row.other_class) == (1, 1, 1, 1)
 
 
 def test_two_objects_may_be_keyed_in_the_reverse_order():
     report = audited([(20.4, "person"), (20.7, "car")], [(20.1, "car"), (20.3, "person")])
     assert not report.mistakes
+
+
+def test_a_change_of_the_delay_is_stated():
+    true_s = np.arange(12) * 20 + 20.1
+    report = audited(true_s, true_s + 0.2 - 4 * (np.arange(12) >= 10))
+    assert "the delay of 2 of the crossings differs" in report.notes[0]

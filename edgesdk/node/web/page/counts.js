@@ -251,8 +251,9 @@ function showCounters() {
     card: cards[index][0],
   })));
   const rowNames = shown.periods.map(([start, end]) => {
-    const day = shown.from === shown.to && shown.step !== "day" ? "" : dayFormat.format(dateOf(start));
-    return shown.step === "day" ? day : `${day} ${clockOf(start)}–${clockOf(end)}`.trim();
+    const day = dayFormat.format(dateOf(start));
+    if (shown.step === "day" && clockOf(start) === DAY_START && clockOf(end) === DAY_START) return day;
+    return `${shown.from === shown.to ? "" : day} ${clockOf(start)}–${clockOf(end)}`.trim();
   });
   showPeriods(shown.counters, rowNames, marksText);
 
@@ -418,11 +419,19 @@ function change(values) {
   poller.refresh();
 }
 
+/**
+ * Returns the chosen step, or nothing if that many days need another.
+ * @param {number} dayCount
+ */
+function keptStep(dayCount) {
+  const step = query.get("step") ?? "";
+  return dayCount <= MAX_DAYS_BY_STEP[step] && (step !== "day" || dayCount > 1) ? step : "";
+}
+
 for (const button of dayButtons) {
   button.addEventListener("click", () => {
     const days = button.getAttribute("data-days") ?? "";
-    const step = query.get("step") ?? "";
-    change({ days: days === "1" ? "" : days, from: "", to: "", step: Number(days) <= MAX_DAYS_BY_STEP[step] ? step : "" });
+    change({ days: days === "1" ? "" : days, from: "", to: "", step: keptStep(Number(days)) });
   });
 }
 form.addEventListener("change", (event) => {
@@ -436,8 +445,9 @@ form.addEventListener("change", (event) => {
       if (name === "end") start.value = DAY_START;
       else end.value = DAY_END;
     }
+    const dayCount = (Date.parse(to.value) - Date.parse(from.value)) / DAY_MS + 1 || 1;
     const timeOf = (/** @type {string} */ day, /** @type {string} */ clock) => (!day || [DAY_START, DAY_END].includes(clock) ? day : `${day}T${clock}`);
-    change({ days: "", from: timeOf(from.value, start.value), to: timeOf(to.value, end.value) });
+    change({ days: "", from: timeOf(from.value, start.value), to: timeOf(to.value, end.value), step: keptStep(dayCount) });
   }
 });
 const quarters = Array.from({ length: 97 }, (_, index) => `${String(Math.floor(index / 4)).padStart(2, "0")}:${String((index % 4) * 15).padStart(2, "0")}`);
