@@ -165,6 +165,11 @@ class RtspLogin(threading.Thread):
         self.location = proxy_url + url.partition(parts.netloc)[2]
         self.start()
 
+    @property
+    def uses_basic(self) -> bool:
+        """Whether it sends Basic credentials, from the start or since the camera asked for them."""
+        return self._login.uses_basic
+
     def _connect(self, endpoint: tuple[str, int], timeout: float) -> socket.socket:
         """Connects to the camera. A subclass may check its address first."""
         return socket.create_connection(endpoint, timeout)

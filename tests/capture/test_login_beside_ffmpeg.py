@@ -12,8 +12,11 @@ import threading
 import av
 import pytest
 
+from edgesdk.capture import parse_source
 from edgesdk.capture.authentication import RtspLogin
+from edgesdk.capture.frames import CameraRefusal
 from edgesdk.capture.network import digest
+from edgesdk.capture.readers.rtsp_relay import open_relayed_rtsp
 from edgesdk.support.redaction import split_url
 from tests.waiting import PATIENCE
 
@@ -184,6 +187,18 @@ def test_a_wrong_password_is_sent_once(exchanges, challenge):
     theirs, ours = exchanges(lambda _: [challenge])
     assert len(theirs) == 2
     assert ours == theirs
+
+
+def test_a_refused_basic_password_is_not_tried_on_a_second_connection():
+    mock = MockCamera(lambda _: [BASIC])
+
+    def refused(relayed):
+        play(relayed.location, mock)
+        raise CameraRefusal("refused", 401)
+
+    with camera(mock.talk) as address, pytest.raises(CameraRefusal):
+        open_relayed_rtsp(parse_source(f"rtsp://ann:word@{address}/main"), refused)
+    assert sum("Authorization" in request for request in mock.requests) == 1
 
 
 def test_basic_follows_a_refused_digest_unlike_in_ffmpeg(exchanges):

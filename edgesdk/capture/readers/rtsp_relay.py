@@ -65,7 +65,7 @@ def open_relayed_rtsp(source: Source, open_source: Callable[[Source], T]) -> T:
                     raise _error(source, f"more than {_REDIRECTS_MAX} redirects") from None
                 url = _redirect_url(source, url, relay.redirect)
                 uses_basic = False
-            elif is_refused and relay.has_login and not uses_basic and not relay.saw_digest:
+            elif is_refused and relay.has_login and not relay.uses_basic and not relay.saw_digest:
                 if not trust.allows_basic and not source.verify_rtsps:
                     raise _error(source, f"the login is refused (401): {trust.explain()}") from None
                 uses_basic = True  # some cameras refuse without naming a scheme
