@@ -43,6 +43,7 @@ LENGTH = struct.Struct("<I")
 # After release(), a script may save more, fail, or open its video again. Its frame's result waits
 # for that, but must be sent before the node's 10 s are over.
 _LAST_ANSWER_S = 8.0
+_LATE_RELEASE_S = 1.5  # more for a script that was slow before its release()
 
 
 class FrameHeader(msgspec.Struct, frozen=True, array_like=True):
@@ -72,6 +73,7 @@ class Video:
         self._connection: socket.socket | None = connection
         self._header: FrameHeader | None = None
         self._next: NDArray[np.uint8] | None = None
+        self._is_grabbed = False  # whether grab() has handed out the prefetched frame
         self._fields: dict[str, Any] = {}
         self._received_s = time.monotonic()
         self._release_timer: threading.Timer | None = None  # while it is released
@@ -90,8 +92,10 @@ class Video:
 
     def grab(self) -> bool:
         """Waits for the next frame, which :meth:`retrieve` then returns."""
-        self._next = None
+        if self._is_grabbed:
+            self._next = None
         self._prefetch()
+        self._is_grabbed = True
         return self._next is not None
 
     def retrieve(
@@ -109,6 +113,7 @@ class Video:
             timer.cancel()
             if not self.grab():
                 sys.exit(0)  # it would take the end of its job for a missing camera
+            self._is_grabbed = False
         return self.isOpened()
 
     def isOpened(self) -> bool:
@@ -146,17 +151,23 @@ class Video:
         """Stops reading frames until :meth:`open`. A script that has neither done that nor exited
         8 s after it got its last frame is ended, and starts anew for the next."""
         if self.isOpened():
-            left_s = self._received_s + _LAST_ANSWER_S - time.monotonic()
-            self._release_timer = threading.Timer(left_s, self._exit_if_released)
-            self._release_timer.daemon = True
-            self._release_timer.start()
+            delay_s = min(max(self._left_s, _LATE_RELEASE_S), self._left_s + _LATE_RELEASE_S)
+            timer = threading.Timer(delay_s, lambda: self._exit_if_released(timer))
+            timer.daemon = True
+            self._release_timer = timer
+            if self._header is not None:  # before its first frame, the node waits much longer
+                timer.start()
 
-    def _exit_if_released(self) -> None:
+    @property
+    def _left_s(self) -> float:
+        return self._received_s + _LAST_ANSWER_S - time.monotonic()
+
+    def _exit_if_released(self, timer: threading.Timer | None) -> None:
         with self._finishing:
-            if self._release_timer is threading.current_thread() and self._connection is not None:
+            if timer and timer is self._release_timer and self._connection is not None:
                 print(
-                    f"The video was still released {_LAST_ANSWER_S:g} s after its last frame, so "
-                    "the script starts anew. To avoid that, keep the video open.",
+                    f"The video stays released for more than {_LAST_ANSWER_S:g} s, so the script "
+                    "starts anew. To avoid that, keep the video open.",
                     flush=True,
                 )
                 self.finish()
@@ -180,6 +191,7 @@ class Video:
             return
         self._send_answer(ended=False)
         self._next = self._receive_frame()
+        self._is_grabbed = False
         self._received_s = time.monotonic()
         if self._next is None:
             self._connection.close()
@@ -256,6 +268,13 @@ def is_saved(name: str) -> bool:
 def saved_bytes() -> int:
     """Returns the size of the result of the most recently read frame."""
     return len(msgspec.msgpack.encode(_only_video()._fields))
+
+
+def before_sleep(seconds: float) -> None:
+    """Ends a script at once that has released its video and would wake too late to open it."""
+    is_main = threading.current_thread() is threading.main_thread()
+    if _video and _video._header and is_main and seconds > max(_video._left_s, _LATE_RELEASE_S):
+        _video._exit_if_released(_video._release_timer)
 
 
 def finish() -> None:

@@ -15,6 +15,7 @@ import resource
 import runpy
 import struct
 import sys
+import time
 import traceback
 from collections.abc import Mapping
 from typing import Any, NamedTuple, NoReturn
@@ -98,6 +99,7 @@ def main() -> None:
 
     cv2.setNumThreads(1)
     _replace_video_and_windows(cv2, camera)
+    _replace_sleep(camera)
     if hasattr(cv2, "CascadeClassifier"):
         _replace_cascades(cv2)
     else:
@@ -180,6 +182,17 @@ def _filter_system_calls(numbers: _SystemCalls) -> None:
         if libc.prctl(*arguments):
             error = ctypes.get_errno()
             raise OSError(error, f"cannot filter system calls: {os.strerror(error)}")
+
+
+def _replace_sleep(camera: Any) -> None:
+    """Keeps a snapshot's result from waiting for a script that sleeps until its next one."""
+    plain_sleep = time.sleep
+
+    def sleep(seconds: Any) -> None:
+        camera.before_sleep(seconds)
+        plain_sleep(seconds)
+
+    time.sleep = sleep
 
 
 def _replace_video_and_windows(cv2: Any, camera: Any) -> None:

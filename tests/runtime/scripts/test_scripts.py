@@ -97,10 +97,17 @@ def test_a_script_may_pause_before_it_opens_its_video_again(tmp_path: Path) -> N
     assert ["looped" in look() for _ in range(3)] == [False, True, True]
 
 
-def test_a_script_that_polls_with_long_pauses_starts_anew(tmp_path: Path) -> None:
-    body = "import time\nvideo.read()\ncamera.save(seen=1)\nvideo.release()\ntime.sleep(600)"
+@pytest.mark.parametrize("pause", ["time.sleep(600)", "threading.Event().wait()"])
+def test_a_script_that_polls_with_long_pauses_starts_anew(tmp_path: Path, pause: str) -> None:
+    body = f"import time, threading\nvideo.read()\ncamera.save(seen=1)\nvideo.release()\n{pause}"
     look = looker(write(tmp_path, body))
     assert [look()["seen"] for _ in range(2)] == [1, 1]
+
+
+def test_a_reopened_video_grabs_every_frame(tmp_path: Path) -> None:
+    body = "while video.open(0) and video.grab():\n    camera.save(seen=1)\n    video.release()"
+    look = looker(write(tmp_path, body))
+    assert [look()["seen"] for _ in range(3)] == [1, 1, 1]
 
 
 def test_output_after_the_end_of_the_stream_is_logged(
