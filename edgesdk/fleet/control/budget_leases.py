@@ -12,11 +12,12 @@ from edgesdk.fleet.providers.interface import Ask
 from edgesdk.support.node_requests import fan_out
 
 _SAME_END_S = 30.0
+_BEFORE_POWER_OFF_S = 180.0  # an instance powers off up to two minutes early
 
 
 class BudgetLeases:
     """Sends the ends of the leases through *ask*, whenever *budget* changes them. The manager
-    itself terminates an instance *ahead_s* before that."""
+    looks *ahead_s* into the future when it enforces the budget."""
 
     def __init__(self, budget: Budget, ask: Ask, ahead_s: float) -> None:
         self._budget = budget
@@ -24,6 +25,11 @@ class BudgetLeases:
         self._ahead_s = ahead_s
         self._ends_s: dict[str, float] = {}
         self._sent_s: dict[str, float] = {}
+
+    def ending(self, now_s: float) -> list[str]:
+        """Returns the machines to terminate, since they would soon power off and seem lost."""
+        limit_s = now_s + self._ahead_s + _BEFORE_POWER_OFF_S
+        return [machine for machine, end_s in self._ends_s.items() if end_s <= limit_s]
 
     def renew(self, addresses: Mapping[str, tuple[str, int]], now_s: float) -> None:
         """Tells the machines at *addresses*. One that does not answer is told at the next call."""

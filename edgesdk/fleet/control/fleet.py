@@ -457,7 +457,8 @@ class FleetController:
         self._new_losses.clear()
 
     def _enforce_budget(self, now_s: float) -> None:
-        for machine_id in self.budget.must_stop(now_s, self.settings.boot_s):
+        ending = self._leases.ending(now_s)
+        for machine_id in (*ending, *self.budget.must_stop(now_s, self.settings.boot_s)):
             if machine_id in self.machines:
                 self._release(machine_id, now_s, f"the budget of ${self.budget.usd:g} is used up")
 

@@ -63,6 +63,7 @@ def test_a_further_machine_shortens_all_leases_and_a_silent_one_is_told_later():
     silent.clear()
     leases.renew(addresses, 2 * HOUR)
     assert told == {"a": 4, "b": 4}
+    assert (leases.ending(5.9 * HOUR), leases.ending(5.95 * HOUR)) == ([], ["a", "b"])
 
 
 @pytest.mark.parametrize(("paid_for_s", "action"), [(HOUR, "sleep"), (0, "poweroff")])
