@@ -193,6 +193,20 @@ def test_a_job_is_done_only_if_its_script_never_failed(demo_portal, error, body)
     assert error or job()["shown"][0]["pictures"] == ["all", "still"]
 
 
+def test_a_job_whose_program_fails_on_every_frame_fails_with_the_reason(tmp_path):
+    def state():
+        return final_state({"starts": 1}, JobProcess(tmp_path))
+
+    assert state() == ("failed", "no camera delivered a frame")
+    file = write_results(tmp_path, [0], {"a": 1})
+    good = file.read_text()
+    failed = {**json.loads(good), "state": "failed", "reason": "it raised", "outputs": None}
+    file.write_text(f"{json.dumps(failed)}\n")
+    assert state() == ("failed", "it raised")
+    file.write_text(f"{good}{json.dumps(failed)}\n")
+    assert state() == ("done", "")
+
+
 def test_an_interrupted_job_says_for_how_long(tmp_path):
     file = write_results(tmp_path, [0, 1, 46, 47], {"output": {}})
     file.write_text(file.read_text().replace('"sequence": 4', '"incarnation": 2, "sequence": 4'))
@@ -201,7 +215,7 @@ def test_an_interrupted_job_says_for_how_long(tmp_path):
     assert final_state({}, process) == ("done", "it was interrupted, so 44 s have no results")
 
 
-@pytest.mark.parametrize(("times_s", "is_noted"), [([0, 1, 46, 47], True), ([0, 45, 90], False)])
+@pytest.mark.parametrize(("times_s", "is_noted"), [([0, 1, 46, 47], True), ([0, 1, 46, 91], False)])
 def test_a_freeze_is_an_interruption_but_a_slow_camera_is_none(tmp_path, times_s, is_noted):
     file = write_results(tmp_path, times_s, {"output": {}})
     records = [json.loads(line) for line in file.read_text().splitlines()]
@@ -209,7 +223,8 @@ def test_a_freeze_is_an_interruption_but_a_slow_camera_is_none(tmp_path, times_s
     file.write_text("\n".join(lines) + "\n")
     process = JobProcess(tmp_path)
     process.frame_counter.fps = 1
-    assert ("44 s have no results" in final_state({"starts": 1}, process)[1]) == is_noted
+    reason = final_state({"starts": 1}, process)[1]
+    assert reason == ("it was interrupted, so 44 s have no results" if is_noted else "")
 
 
 def test_results_expire_with_time_but_not_with_a_wrong_clock(tmp_path, monkeypatch):

@@ -30,7 +30,6 @@ from edgesdk.errors import CaptureError, ProgramError
 from edgesdk.fleet.portal.cameras.fetch import fetch_jpeg
 from edgesdk.fleet.portal.jobs.process import Usage
 from edgesdk.fleet.portal.jobs.results import image_bytes, results_csv
-from edgesdk.fleet.portal.jobs.supervisor import _final_state
 from edgesdk.fleet.portal.lists.reader import read_camera_list
 from edgesdk.runtime.scripts.sandbox import check_sandbox
 from edgesdk.support.listen import free_port
@@ -334,13 +333,6 @@ def test_a_table_has_so_many_columns_only_and_no_formula(tmp_path: Path) -> None
     table = list(csv.reader(io.StringIO(b"".join(results_csv(file, {})).decode(), newline="")))
     assert [len(row) for row in table] == [1007] * 4
     assert {table[0][7], table[1][7]} == {"'=0.0", "'\t=1"}
-
-
-def test_a_job_whose_program_fails_on_every_frame_fails_with_the_reason() -> None:
-    failed = {"camera": "c1", "state": "failed", "reason": "it raised", "outputs": None}
-    assert _final_state([failed]) == ("failed", "it raised")
-    assert _final_state([{**failed, "state": "ok", "outputs": {"a": 1}}, failed]) == ("done", "")
-    assert _final_state([])[0] == "failed"
 
 
 @pytest.mark.slow

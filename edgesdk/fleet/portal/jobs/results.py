@@ -6,7 +6,6 @@ import base64
 import binascii
 import io
 import itertools
-import math
 import re
 import threading
 import zipfile
@@ -52,7 +51,7 @@ _FIXED_COLUMNS = ("camera_id", "camera", "latitude", "longitude", "time", "state
 _IMAGE = re.compile(rb'"type": ?"picture"')
 MIN_GAP_S = 5.0
 """A shorter time without frames is no interruption."""
-_UNUSUAL_PAUSE = 5  # in a camera's shortest intervals, since some send an image only each minute
+_UNUSUAL_PAUSE = 5  # in a camera's usual intervals, since some send an image only each minute
 _JITTER = 0.25  # the fraction of a period by which a frame may be early
 
 
@@ -98,7 +97,6 @@ class CameraProgress:
     held: the frames that arrived and were due between records. A gate has held them.
     failure: the reason, if the program failed on the last frame that it got.
     script_error: the first reason for which its script has failed.
-    missed_s: the time for which it had no frames, between two connections or in a long pause.
     """
 
     first_s: float
@@ -107,9 +105,18 @@ class CameraProgress:
     held: int = 0
     failure: str = ""
     script_error: str = ""
-    missed_s: float = 0.0
+    _interrupted_s: float = 0.0  # between two connections
     _previous: _FinalState | None = None
-    _shortest_s: float = math.inf  # between two records
+    _steps: Counter[int] = field(default_factory=Counter)  # the whole seconds between records
+    _empty_s: Counter[int] = field(default_factory=Counter)  # the part without frames, by step
+
+    @property
+    def missed_s(self) -> float:
+        """The time for which it had no frames, between two connections or in an unusual pause."""
+        usual_s = max(sorted(self._steps), key=self._steps.__getitem__, default=0)
+        limit_s = max(MIN_GAP_S, _UNUSUAL_PAUSE * usual_s)
+        pauses_s = (empty_s for step_s, empty_s in self._empty_s.items() if step_s > limit_s)
+        return self._interrupted_s + sum(pauses_s)
 
     def add(self, record: _FinalState, fps: float) -> None:
         time_s = record.captured.utc_ns / 1e9
@@ -119,12 +126,11 @@ class CameraProgress:
             arrived = record.sequence - previous.sequence
             due = int((time_s - self.last_s) * fps + _JITTER)
             self.held += max(0, min(arrived, due) - 1)
-            step_s = time_s - self.last_s
-            if fps and step_s > max(MIN_GAP_S, _UNUSUAL_PAUSE * self._shortest_s):
-                self.missed_s += max(0, due - max(1, arrived)) / fps
-            self._shortest_s = min(self._shortest_s, step_s)
+            step_s = round(time_s - self.last_s)
+            self._steps[step_s] += 1
+            self._empty_s[step_s] += round(max(0, due - max(1, arrived)) / fps) if fps else 0
         elif previous is not None and fps:
-            self.missed_s += max(0.0, time_s - self.last_s - 1 / fps)
+            self._interrupted_s += max(0.0, time_s - self.last_s - 1 / fps)
         self._previous = record
         self.last_s = max(self.last_s, time_s)
         self.frames[record.state] += 1

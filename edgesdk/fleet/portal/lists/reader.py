@@ -84,10 +84,7 @@ def read_camera_list(
     camera_list.notes += table.notes
     camera_list.examples = {column: _examples(column, cells) for column, cells in samples.items()}
 
-    camera_list.assigned = {**(remembered or {}), **(columns or {})}
     usable = {name: one for name, one in (remembered or {}).items() if one in (None, *samples)}
-    if "tags" in camera_list.assigned and "tags" not in (columns or {}):
-        camera_list.notes += _notes_on_tags(camera_list.assigned["tags"], samples)
     try:
         choice = choose_columns(samples, {**usable, **(columns or {})})
     except PortalError as error:  # the user can assign another column
@@ -113,6 +110,11 @@ def read_camera_list(
     for count, row in enumerate(itertools.chain(first_rows, table.rows), 1):
         check_count(count, "rows", MAX_ROWS)
         converter.add(row)
+    # A missing column stays assigned until its field has another.
+    missing = {name: one for name, one in (remembered or {}).items() if name not in choice.columns}
+    camera_list.assigned = {**missing, **usable, **(columns or {})}
+    if "tags" in camera_list.assigned and "tags" not in (columns or {}):
+        camera_list.notes += _notes_on_tags(camera_list.assigned["tags"], samples)
     has_tags = any(camera.tags for camera in camera_list.cameras)
     camera_list.states_tags = has_tags or "tags" in {**choice.columns, **(columns or {})}
     return camera_list
