@@ -101,7 +101,8 @@ def assert_reconnections_leave_nothing(source, folder, end_connection, prepare=N
         def connect():
             if prepare is not None:
                 prepare()
-            error = worker._connect_once(config, control, publisher, positions={})
+            open_stream = partial(worker._connect, config, control, publisher, {})
+            error = worker._connect_once(config, control, publisher, open_stream)
             # The caller holds the error while it waits, and during the next connection.
             assert error.__traceback__ is None
             return len(published) >= FRAMES_PER_CONNECTION

@@ -31,7 +31,10 @@ class MockNode:
         self.credentials = SimpleNamespace(node_id=name)
         self.inference = SimpleNamespace(history=None, member=self)
         self.host = SimpleNamespace(
-            count_exchange=lambda: self.exchange, owner_periods=tuple, places=lambda: None
+            count_exchange=lambda: self.exchange,
+            owner_periods=tuple,
+            places=lambda: None,
+            absent_nodes=lambda names: [],
         )
         self.peer_requests = self
         self.plan = None

@@ -80,8 +80,9 @@ def two(tmp_path):
 
 def outputs(folder):
     file = folder / "out.jsonl"
-    lines = file.read_text().splitlines() if file.exists() else []
-    records = [json.loads(line) for line in lines]
+    lines = file.read_text().splitlines(keepends=True) if file.exists() else []
+    # Linux shows a write page by page, so a reader may see half of the last line.
+    records = [json.loads(line) for line in lines if line.endswith("\n")]
     return [record["outputs"] for record in records if record["state"] == "ok"]
 
 
