@@ -4,6 +4,7 @@ import contextlib
 import os
 import shutil
 import subprocess
+import uuid
 
 import pytest
 
@@ -110,6 +111,8 @@ class MockShare:
     """A tmpfs that is named as an NFS export, and is bound to *point*."""
 
     def __init__(self, folder):
+        # All processes see the mount, and a guard takes mounts of one name for the same share.
+        self.export = f"nas:/{uuid.uuid4()}"
         self.content = folder / "content"
         self.point = folder / "the nas"
         self.history = self.point / "history"
@@ -130,7 +133,7 @@ class MockShare:
 @pytest.fixture
 def share(tmp_path):
     share = MockShare(tmp_path)
-    mount = ["mount", "-t", "tmpfs", "nas:/video", share.content]
+    mount = ["mount", "-t", "tmpfs", share.export, share.content]
     if subprocess.run(mount, check=False).returncode:
         pytest.skip("needs the right to mount a file system")
     share.history.mkdir()  # an earlier start without the share has left this
@@ -153,7 +156,7 @@ def test_a_share_is_missed_while_running_and_at_a_start(share, is_in_container):
     for call in running.check, share.guard().check, share.guard().remember:
         with pytest.raises(OSError, match="the nas is not mounted"):
             call()
-    assert running.network_share == "nas:/video"
+    assert running.network_share == share.export
 
     share.bind(share.content)
     running.check()
