@@ -325,8 +325,8 @@ class HistoryPage:
 
     def _stopped_helpers(self, names: Iterable[str]) -> list[str]:
         """Returns those of the absent nodes *names* that can have neither counts nor video."""
-        assert self._node is not None
-        return [one.node for one in self._node.host.absent_nodes(names) if one.only_infers]
+        absent = () if self._node is None else self._node.host.absent_nodes(names)
+        return [one.node for one in absent if one.only_infers]
 
     def _learning(self, body: Mapping[str, Any]) -> dict[str, Any]:
         from edgesdk.history.view_requests import LEARNING
