@@ -241,8 +241,10 @@ def request_from_peers(contract: Contract, folder: Path) -> None:
         wait_for(lambda: client.get("/past/events?limit=1").json()["next"], "events", every=0.1)
         client.get("/cluster/activity")
         client.get("/cluster/cameras")
-        for name in ("counts", "counts.csv"):
-            client.get(f"/past/{name}", params={"from": date.today() - timedelta(days=2)})
+        days = {"from": date.today() - timedelta(days=2)}
+        # A report that ran out of time says so, and the next request continues it.
+        wait_for(lambda: client.get("/past/counts", params=days).json()["complete"], "the report")
+        client.get("/past/counts.csv", params=days)
         for node in ("south", "north"):  # south has no history
             client.params = httpx.QueryParams(node=node)
             request_recording(client, "door", START // 10**6)
@@ -321,6 +323,7 @@ def test_portal_responses(demo_portal: RunningPortal, monkeypatch: pytest.Monkey
         request_job(client)
         request_cameras(client, demo_portal.url)
         request_accounts(client)
+        request_doubtful_tags(client, demo_portal)
         contract.assert_covered()
 
 
@@ -350,6 +353,15 @@ def request_cameras(client: httpx.Client, url: str) -> None:
     client.delete("/cameras/2")
     client.request("DELETE", "/cameras", json={"cameras": [3]})
     client.delete("/imports?source=roads")
+
+
+def request_doubtful_tags(client: httpx.Client, portal: RunningPortal) -> None:
+    client.post("/imports?source=shops&store=1", content=f"name,url\nTill,{portal.url}/1.jpg\n")
+    client.post("/users", json={"name": "eve", "role": "viewer", "tag": "north"})
+    with portal.parts.accounts.database.write() as connection:  # as an upgrade leaves it
+        connection.execute("UPDATE camera SET tags = 'north yard', has_doubtful_tags = 1")
+    assert client.get("/portal").json()["doubtful_tags"]
+    client.post("/tags", json={"are_separate": True})
 
 
 def request_accounts(client: httpx.Client) -> None:

@@ -1,6 +1,7 @@
 """Editing a camera on the page Live, and the page Counts, with a mouse and with a finger."""
 
 import csv
+import re
 from contextlib import closing
 from pathlib import Path
 
@@ -111,7 +112,8 @@ def test_a_ground_is_marked_checked_moved_and_deleted(page, tabs, shop):
 
     press(page, "ground")
     drag(page, (0.7, 0.8), (0.8, 0.8))
-    assert save(page, file)["ground"] == near(*[(x + 0.1, *rest) for x, *rest in rows])
+    moved = save(page, file, re.compile(r"Saved\. The new ground applies from now on"))
+    assert moved["ground"] == near(*[(x + 0.1, *rest) for x, *rest in rows])
     press(page, "Mark the ground")
     press(page, "Delete")
     assert "ground" not in save(page, file)
@@ -163,7 +165,7 @@ def test_counts_show_today_and_download_it(page, shop):
     assert_fits(page)
 
     page.get_by_role("button", name="7 days").click()
-    expect(page.get_by_label("By")).to_have_value("day")
+    expect(page.get_by_role("combobox", name="By")).to_have_value("day")
     with page.expect_download() as download:
         page.get_by_role("link", name="Download CSV").click()
     rows = list(csv.DictReader(Path(download.value.path()).read_text("utf-8-sig").splitlines()))

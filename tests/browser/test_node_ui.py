@@ -112,7 +112,7 @@ def test_the_live_page_shows_video_titles_and_a_diagnosis(signed_in):
     (table,) = loads(page.locator("#viewer pre").inner_text())["apps"].values()
     assert 'the "gate"' in watch.with_params(**table["params"]).build().outputs
     page.keyboard.press("Escape")
-    expect(page.locator("#down")).to_have_text("1 of 2 cameras not streaming")
+    expect(page.locator("#down")).to_have_text("2 of 4 cameras not streaming")
     offline = page.locator("article", has_text=TITLE)
     offline.get_by_role("button", name="Diagnose").click()
     expect(offline.locator(".steps")).to_contain_text("nothing listens on port 8554")

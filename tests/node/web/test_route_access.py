@@ -6,6 +6,7 @@ A new route fails until it is in the table. The folder above has the same for re
 import re
 import socket
 import stat
+import time
 from contextlib import ExitStack
 
 import httpx
@@ -167,7 +168,8 @@ def test_an_open_stream_ends_with_its_session(site, end):
             chunks = stream.iter_bytes()
             assert b"image/jpeg" in next(chunks)
             end(site.accounts, "editor")
-            with pytest.raises(httpx.RemoteProtocolError):
-                list(chunks)
+            deadline_s = time.monotonic() + PATIENCE
+            for _ in chunks:
+                assert time.monotonic() < deadline_s, "the stream goes on"
         credentials = {"name": "editor", "password": PASSWORD}
         assert client.post("/api/login", json=credentials).status_code == 403
