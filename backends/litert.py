@@ -31,13 +31,13 @@ from edgesdk.inference.backend import (
     IOSpec,
     LoadOptions,
     Probe,
-    Quantisation,
     Tensors,
     TensorSpec,
     batched,
 )
 from edgesdk.inference.host import cores, processor
 from edgesdk.inference.model_file import ModelFile, card_shapes, check_outputs, check_size
+from edgesdk.inference.quantisation import Quantisation
 from edgesdk.inference.runtimes.imports import import_runtime
 from edgesdk.inference.selftest import SelfTest
 from edgesdk.inference.session import CheckedSession

@@ -41,7 +41,7 @@ from edgesdk.history.events.result_worker import refresh_hour
 from edgesdk.history.sql.packing import pack_hour
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.vectors import RowState, append_rows, new_row, read_vectors
-from edgesdk.models.registry import default_cache
+from edgesdk.inference.artifacts import default_cache
 from edgesdk.models.siglip.files import DIMENSIONS
 from edgesdk.models.siglip.processes import KEEP_S
 from edgesdk.site.search.tracks import key_of, label_hash

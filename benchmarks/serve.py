@@ -181,7 +181,8 @@ def make_model(path: Path, dtype: str = "float32") -> None:
 def card_name(model: Path, folder: Path, dtype: str) -> str:
     """Returns the name that edgesdk gives the model, for which its emulated accelerators state a
     time."""
-    from edgesdk.integrations.frigate.models import FrigateModels, InputForm
+    from edgesdk.integrations.frigate.cards import InputForm
+    from edgesdk.integrations.frigate.models import FrigateModels
     from edgesdk.models import ModelRegistry
 
     models = FrigateModels(ModelRegistry(folder))

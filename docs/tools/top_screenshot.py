@@ -29,7 +29,8 @@ from onnx import helper
 from rich.console import Console
 
 from edgesdk.cli.top import pool_table
-from edgesdk.integrations.frigate.models import FrigateModels, InputForm
+from edgesdk.integrations.frigate.cards import InputForm
+from edgesdk.integrations.frigate.models import FrigateModels
 from edgesdk.models import ModelRegistry
 from edgesdk.support.snapshot import PoolDocument, PoolView
 from edgesdk.testing.lan import Lan

@@ -45,9 +45,9 @@ def account_command(
       edgesdk account anna --config node.toml
       edgesdk account anna --edit --config node.toml
     """
+    from edgesdk.config import state_directory
     from edgesdk.node.host.settings import run_settings
     from edgesdk.node.web.node_accounts import existing_accounts
-    from edgesdk.runtime.node_spec import state_directory
 
     if name is None and (remove or edit is not None):
         raise UsageError("--remove, --edit and --no-edit need the account's NAME")

@@ -20,12 +20,12 @@ from edgesdk.config import parse_config
 from edgesdk.errors import CaptureError, ConfigError, EdgeError, UsageError
 from edgesdk.inference.attached import attached_accelerators
 from edgesdk.node.diagnostics.camera import CameraDoctorDocument
-from edgesdk.node.diagnostics.gpu import GPU_MODELS, working_gpu
+from edgesdk.node.diagnostics.gpu import working_gpu
 from edgesdk.node.diagnostics.stream_search import LoginRejected
 from edgesdk.node.host.first_config import NewCamera, first_config
 from edgesdk.node.host.own_cameras import own_cameras
 from edgesdk.support.files import write_atomically
-from edgesdk.support.model_references import DEFAULT_REQUIREMENT
+from edgesdk.support.model_references import DEFAULT_REQUIREMENT, GPU_MODELS
 from edgesdk.support.records import print_line
 
 _WEB_PORTS = range(8080, 8100)

@@ -175,8 +175,9 @@ def add(
       edgesdk models add hardhat.onnx
     """
     from edgesdk.models.drafting.card_draft import write_draft
-    from edgesdk.models.drafting.importing import import_address, import_file, is_address, model_in
+    from edgesdk.models.drafting.importing import import_address, import_file, model_in
     from edgesdk.models.validation.verify import check
+    from edgesdk.support.model_references import is_address
 
     registry = ModelRegistry(cache)
     file = Path(path)

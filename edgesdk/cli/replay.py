@@ -50,10 +50,10 @@ def open_span(
     """Opens a time range of the recordings in *history*, or in the directory that *config* names.
     Recordings of other NVRs are indexed first. Raises UsageError.
     """
+    from edgesdk.config import state_directory
     from edgesdk.history.store.archive import Archive
     from edgesdk.history.store.foreign import index_recordings
     from edgesdk.history.store.location import history_root
-    from edgesdk.runtime.node_spec import state_directory
 
     root = history_root(config, history)
     state = state_directory(config.node)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from edgesdk.cluster.models.pinned import MAX_UPLOAD_BYTES
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.client import Addressee
+from edgesdk.config import state_directory
 from edgesdk.deployment.cameras import NodeCameras
 from edgesdk.deployment.documents import (
     INVENTORY,
@@ -30,7 +31,7 @@ from edgesdk.errors import EdgeError, ProgramError, SinkError
 from edgesdk.graph.place import DEPLOYED_FOLDER
 from edgesdk.models.registry import ModelRegistry
 from edgesdk.models.remote import in_daemon_thread
-from edgesdk.runtime.node_spec import cache_directory, state_directory
+from edgesdk.runtime.node_spec import cache_directory
 from edgesdk.runtime.programs import ProgramStore
 from edgesdk.runtime.service import NodeService
 from edgesdk.runtime.video_probe import VideoProbe

@@ -30,9 +30,7 @@ from edgesdk.graph.arguments import BoundCall, bind_call, copy_arguments
 from edgesdk.graph.events import Event, events_in
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.place import Place, deployed_version, format_user_error, graph_error
-from edgesdk.graph.source_digest import NotHashable as NotHashable
-from edgesdk.graph.source_digest import SourceIdentity, identify_source
-from edgesdk.graph.source_digest import source_digest as source_digest
+from edgesdk.graph.source_digest import NotHashable, SourceIdentity, identify_source
 from edgesdk.support.durations import format_count
 from edgesdk.values import Classification, Detections, Embedding, Measurement, Picture, RawOutputs
 

@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from edgesdk.config import state_directory
 from edgesdk.errors import HistoryError, UsageError
 from edgesdk.history.counts.copies import read_sharing
 from edgesdk.history.counts.line_versions import CameraLines, read_line_versions
@@ -17,7 +18,7 @@ from edgesdk.history.counts.silences import CounterName, read_silences
 from edgesdk.history.store.location import check_mounted, is_study
 from edgesdk.history.store.marks import FolderMark, read_mark
 from edgesdk.history.store.ownership import read_owner_id
-from edgesdk.runtime.node_spec import node_name, state_directory
+from edgesdk.runtime.node_spec import node_name
 from edgesdk.support.speeds import SpeedUnit
 
 if TYPE_CHECKING:

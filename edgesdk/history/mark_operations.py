@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from edgesdk.config import state_directory
 from edgesdk.errors import UsageError
 from edgesdk.graph.node import CAMERA_DETECTIONS
 from edgesdk.history.corrections.marks import box_id, group_id, mark_id, revoked_marks, unmark
@@ -17,7 +18,6 @@ from edgesdk.history.corrections.updates import confirm_update, undo_update, wit
 from edgesdk.history.events.marks import EventMark, MarkedTrack, mark_event
 from edgesdk.history.operation_body import LearningAction
 from edgesdk.history.store.frame_annotations import Verdict, keep_verdict, read_verdicts
-from edgesdk.runtime.node_spec import state_directory
 from edgesdk.runtime.pipeline.score_heads import read_heads
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from edgesdk.config import CameraConfig, Config
+from edgesdk.config import CameraConfig, Config, state_directory
 from edgesdk.config.schema import MIN_RESULTS_NS
 from edgesdk.errors import ConfigError, HistoryError
 from edgesdk.graph.frames import FrameInfo
@@ -42,7 +42,7 @@ from edgesdk.history.store.marks import RetentionSettings
 from edgesdk.history.store.ownership import CameraFolders, new_owner_id, owner_id, read_owner_id
 from edgesdk.history.store.values import ValueWriter
 from edgesdk.runtime.loader import encode_entries
-from edgesdk.runtime.node_spec import cache_directory, node_name, state_directory
+from edgesdk.runtime.node_spec import cache_directory, node_name
 from edgesdk.support.background import BackgroundLoop, loop_time
 from edgesdk.support.child import Child
 from edgesdk.support.durations import DiskSpace, parse_space

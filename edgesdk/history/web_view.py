@@ -335,9 +335,9 @@ class HistoryPage:
         return {"node": self._access().node, "nodes": cameras, "absent": absent}
 
     def _tallies(self, body: Mapping[str, Any]) -> object:
+        from edgesdk.config import state_directory
         from edgesdk.history.audit.audits import answer_tallies
         from edgesdk.history.audit.tally import TallyStore
-        from edgesdk.runtime.node_spec import state_directory
 
         config = self._config if self._node is None else self._node.config
         if config is None:

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from edgesdk.errors import BackendError, Cancelled, DeviceUnavailable, EdgeError, Reason
 from edgesdk.inference.model_file import ModelFile, check_file
-from edgesdk.inference.quantisation import Quantisation as Quantisation
+from edgesdk.inference.quantisation import Quantisation
 
 log = logging.getLogger(__name__)
 

@@ -18,7 +18,6 @@ from importlib.util import find_spec
 from typing import Any, Literal
 
 from edgesdk.errors import BackendError, EdgeError
-from edgesdk.inference.backend import COMPILE_S as COMPILE_S
 from edgesdk.inference.backend import (
     Artifact,
     BaseBackend,

@@ -6,7 +6,6 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from edgesdk.capture.status import END_OF_FILE, NEXT_TRY
-from edgesdk.runtime.accounting.failing_streams import FailureTracker as FailureTracker
 from edgesdk.support.problems import Outlet
 
 if TYPE_CHECKING:

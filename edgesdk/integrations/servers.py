@@ -7,10 +7,10 @@ import socket
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
+from edgesdk.config import state_directory
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.integrations.detection import DetectionService
 from edgesdk.integrations.pool.monitor import PoolMonitor
-from edgesdk.runtime.node_spec import state_directory
 from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.backoff import Backoff
 

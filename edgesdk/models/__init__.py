@@ -12,9 +12,10 @@ from edgesdk.models.card import ModelCard, load_card
 from edgesdk.models.card_schema import Variant
 
 if TYPE_CHECKING:
+    from edgesdk.inference.artifacts import default_cache
     from edgesdk.models.codec import Codec
     from edgesdk.models.preprocess import Geometry
-    from edgesdk.models.registry import ModelRegistry, RegisteredModel, default_cache
+    from edgesdk.models.registry import ModelRegistry, RegisteredModel
 
 __all__ = [
     "Codec",
@@ -33,7 +34,7 @@ _LATE = {
     "Geometry": "edgesdk.models.preprocess",
     "ModelRegistry": "edgesdk.models.registry",
     "RegisteredModel": "edgesdk.models.registry",
-    "default_cache": "edgesdk.models.registry",
+    "default_cache": "edgesdk.inference.artifacts",
 }
 
 

@@ -44,8 +44,7 @@ from edgesdk.inference.model_file import (
     weight_names,
 )
 from edgesdk.models.card_schema import PackageSource
-from edgesdk.models.remote import MIRROR_VARIABLE, TIMEOUT_S, mirrored, transfer, url_of
-from edgesdk.models.remote import Progress as Progress
+from edgesdk.models.remote import MIRROR_VARIABLE, TIMEOUT_S, Progress, mirrored, transfer, url_of
 from edgesdk.support.child import OwnerProcess, ending_with_parent, is_bundled
 from edgesdk.support.locks import locked_file
 from edgesdk.support.redaction import redact

@@ -15,19 +15,16 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from edgesdk.errors import CardError, EdgeError, ModelError, ModelNotFound, UsageError
-from edgesdk.inference.artifacts import default_cache as default_cache
+from edgesdk.inference.artifacts import default_cache
 from edgesdk.inference.model_file import weight_names
-from edgesdk.models.card import CATALOGUE as CATALOGUE
-from edgesdk.models.card import ModelCard, at_size, load_card, with_size
+from edgesdk.models.card import CATALOGUE, ModelCard, at_size, load_card, with_size
 from edgesdk.models.card_schema import Variant
 from edgesdk.models.choices import ChoiceStore, ClusterChoice, StoredChoices
 from edgesdk.models.download import Download, fetch, locked, publish
 from edgesdk.models.lookup.chooser import ModelChooser, ObtainedModel
 from edgesdk.models.lookup.samples import fetch_asset
 from edgesdk.models.remote import TIMEOUT_S, Progress
-from edgesdk.models.requirements import TASKS as TASKS
 from edgesdk.models.requirements import parse_requirements
-from edgesdk.models.requirements import quality_of as quality_of
 from edgesdk.support.model_references import (
     CARD_SUFFIXES,
     PINNED,

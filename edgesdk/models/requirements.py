@@ -13,8 +13,7 @@ from edgesdk.models.card import ModelCard, size_of
 from edgesdk.models.card_schema import PackageSource
 from edgesdk.models.labels import similar_class
 from edgesdk.support.delegate_address import DELEGATE
-from edgesdk.support.model_references import MODEL_LIST_HINT, states_requirements
-from edgesdk.support.model_references import TASKS as TASKS
+from edgesdk.support.model_references import MODEL_LIST_HINT, TASKS, states_requirements
 
 DEFAULT_DETECTOR = "yolox-nano"
 CORAL_DETECTOR = "ssdlite-mobiledet"

@@ -11,7 +11,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from edgesdk.config import CameraConfig, Config, load_config
+from edgesdk.config import CameraConfig, Config, load_config, state_directory
 from edgesdk.config.time_zones import check_offset
 from edgesdk.errors import ConfigError, EdgeError, UsageError
 from edgesdk.graph import compile_applications
@@ -38,7 +38,6 @@ from edgesdk.runtime.node_spec import (
     node_name,
     refused_rotations,
     resolve,
-    state_directory,
 )
 from edgesdk.support.delegate_address import DELEGATE
 from edgesdk.support.model_references import is_address

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from edgesdk.config import Config
     from edgesdk.graph.plan import ExecutionPlan
     from edgesdk.runtime import Node
-    from edgesdk.runtime.pipeline.camera_pipeline import FrameHistory
+    from edgesdk.runtime.pipeline.services import FrameHistory
     from edgesdk.runtime.video_probe import VideoProbe
     from edgesdk.support.web.views import HistoryView
 

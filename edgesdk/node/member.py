@@ -10,8 +10,9 @@ from datetime import datetime, timezone
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from edgesdk.config import state_directory
 from edgesdk.errors import BundleError, DamagedBundle, EdgeError
-from edgesdk.runtime.node_spec import node_name, state_directory
+from edgesdk.runtime.node_spec import node_name
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member

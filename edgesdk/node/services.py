@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from edgesdk.config import Config
+from edgesdk.config import Config, state_directory
 from edgesdk.errors import DamagedBundle, EdgeError
 from edgesdk.integrations.signals import SignalService
 from edgesdk.node.cluster_view import ClusterOverview
@@ -37,7 +37,6 @@ from edgesdk.node.web_listeners import WebListeners
 from edgesdk.runtime.accounting.problem_log import ProblemLog
 from edgesdk.runtime.agent import Agent
 from edgesdk.runtime.models.manager import Progress
-from edgesdk.runtime.node_spec import state_directory
 from edgesdk.runtime.service import NodeHost, NodeService
 from edgesdk.site.places.service import PlaceService
 from edgesdk.support.problems import NodeProblem, texts_of

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
+from edgesdk.config import state_directory
 from edgesdk.errors import PortalError, UsageError
 from edgesdk.node.history import history_view
 from edgesdk.node.web.access import WebAccess
@@ -17,7 +18,6 @@ from edgesdk.node.web.app import node_routes
 from edgesdk.node.web.monitoring import make_monitoring_app
 from edgesdk.node.web.preview import PreviewHub
 from edgesdk.node.web.server import PreviewServer, WebServer
-from edgesdk.runtime.node_spec import state_directory
 from edgesdk.support.web.server import HttpServer
 from edgesdk.support.web.tokens import TOKEN_FILE, ensure_token
 

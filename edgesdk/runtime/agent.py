@@ -13,7 +13,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from edgesdk.config import Config
+from edgesdk.config import Config, state_directory
 from edgesdk.errors import Cancelled, ConfigError, EdgeError, ProgramError, UsageError
 from edgesdk.graph import Application
 from edgesdk.runtime.inference_service import ClusterMember
@@ -31,8 +31,7 @@ from edgesdk.runtime.management.inputs import Change, ConfigSupply, Inputs
 from edgesdk.runtime.management.reconfigurer import SubmittedChange
 from edgesdk.runtime.models.manager import Progress, no_progress
 from edgesdk.runtime.node import Node
-from edgesdk.runtime.node_spec import Changes, state_directory
-from edgesdk.runtime.pipeline.camera_pipeline import FrameHistory
+from edgesdk.runtime.node_spec import Changes
 from edgesdk.runtime.pipeline.operator_state import (
     StateBundle,
     States,
@@ -41,6 +40,7 @@ from edgesdk.runtime.pipeline.operator_state import (
     pause_cameras,
     states_of,
 )
+from edgesdk.runtime.pipeline.services import FrameHistory
 from edgesdk.runtime.programs import UPLOADED_FOLDER, ProgramStore, version_of_address
 from edgesdk.runtime.service import NodeHost
 from edgesdk.sinks.jobs import ResultBatch

@@ -23,6 +23,7 @@ from edgesdk.graph.plan import PlannedOperator
 from edgesdk.inference.host import processor
 from edgesdk.runtime.accounting.ledger import Ledger
 from edgesdk.runtime.delivery.results import FrameResult, decoder_of, provenance
+from edgesdk.runtime.execution.operator_threads import UserOperatorRunner
 from edgesdk.runtime.execution.request import Execution, LocalQueue, Outcome, Request, SparseImage
 from edgesdk.runtime.executor_pool import ExecutorPool
 from edgesdk.runtime.models.device_report import with_lost
@@ -31,12 +32,12 @@ from edgesdk.runtime.models.loaded_model import KnownModel, LoadedModel, RemoteM
 from edgesdk.runtime.models.manager import ModelManager
 from edgesdk.runtime.models.session import ModelLoader
 from edgesdk.runtime.models.smaller_inputs import shortcut_for
-from edgesdk.runtime.pipeline.camera_pipeline import NO_DEADLINE_NS, FrameHistory, Port
 from edgesdk.runtime.pipeline.preview import Previews
 from edgesdk.runtime.pipeline.score_heads import ScoreHeads
+from edgesdk.runtime.pipeline.services import NO_DEADLINE_NS, FrameHistory, Port
 from edgesdk.runtime.pipeline.stages import Stage
 from edgesdk.runtime.privacy import CameraPrivacy
-from edgesdk.runtime.user_operators import OperatorRegistry, UserOperatorRunner, execution_of
+from edgesdk.runtime.user_operators import OperatorRegistry, execution_of
 from edgesdk.support.records import Offload, Provenance
 from edgesdk.support.snapshot import BoxView
 from edgesdk.support.time_units import MINUTE

@@ -22,7 +22,7 @@ from typing import Any
 
 from edgesdk.balance.ladder import Pressure
 from edgesdk.capture import CaptureSupervisor
-from edgesdk.config import Config
+from edgesdk.config import Config, state_directory
 from edgesdk.errors import Cancelled, EdgeError, UsageError
 from edgesdk.graph import Application
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
@@ -54,18 +54,17 @@ from edgesdk.runtime.node_spec import (
     cache_directory,
     node_name,
     resolve,
-    state_directory,
     warn_unapplied,
 )
 from edgesdk.runtime.node_views import StatusSources, summarise, take_snapshot
 from edgesdk.runtime.pipeline.camera import CameraFeed
-from edgesdk.runtime.pipeline.camera_pipeline import MAX_PARALLEL, FrameHistory
 from edgesdk.runtime.pipeline.decode_limits import DecodeControl
 from edgesdk.runtime.pipeline.dispatcher import FrameDispatcher
 from edgesdk.runtime.pipeline.feed.load_control import LoadControl
 from edgesdk.runtime.pipeline.ladders import LadderControl
 from edgesdk.runtime.pipeline.operator_state import States
 from edgesdk.runtime.pipeline.preview import Previews
+from edgesdk.runtime.pipeline.services import MAX_PARALLEL, FrameHistory
 from edgesdk.runtime.pipeline.stages import StageClock
 from edgesdk.runtime.pipeline_manager import PipelineDiff, PipelineManager
 from edgesdk.runtime.plan_builder import PlanBuilder, workload_of

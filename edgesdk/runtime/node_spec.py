@@ -18,8 +18,7 @@ from msgspec.structs import replace
 from edgesdk.capture import Kind, Source, parse_source
 from edgesdk.capture.network.trust import with_trust_file
 from edgesdk.capture.v4l2.ports import CameraPort, is_usb_source
-from edgesdk.config import ApplicationConfig, CameraConfig, Config, NodeConfig
-from edgesdk.config import state_directory as state_directory
+from edgesdk.config import ApplicationConfig, CameraConfig, Config, NodeConfig, state_directory
 from edgesdk.config.changes import restart_needed, settings_changed
 from edgesdk.config.reload_effects import OnReload, changed_keys
 from edgesdk.errors import CaptureError, EdgeError, UsageError

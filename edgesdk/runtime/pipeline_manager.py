@@ -14,7 +14,7 @@ from edgesdk.capture import CameraState, CameraStatus, CaptureSupervisor
 from edgesdk.capture.demand import FrameDemand
 from edgesdk.capture.firmware.main_stream_images import MainStreamImage
 from edgesdk.capture.source import Kind
-from edgesdk.config import CameraConfig, Config
+from edgesdk.config import CameraConfig, Config, state_directory
 from edgesdk.errors import UsageError
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.runtime.accounting.ledger import Ledger
@@ -24,13 +24,14 @@ from edgesdk.runtime.delivery.results import ResultStream
 from edgesdk.runtime.execution.limits import check_size
 from edgesdk.runtime.isolation.proxies import WorkerStep
 from edgesdk.runtime.models.loaded_model import KnownModel
-from edgesdk.runtime.node_spec import NodeSpec, state_directory, terms_on
+from edgesdk.runtime.node_spec import NodeSpec, terms_on
 from edgesdk.runtime.pipeline.camera import CameraFeed, CameraLease, demand_of, slots_needed
-from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline, FrameHistory
+from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline
 from edgesdk.runtime.pipeline.feed.signals import NodeSignals
 from edgesdk.runtime.pipeline.identities import NodeIdentities
 from edgesdk.runtime.pipeline.operator_lifetimes import OperatorLifetimes
 from edgesdk.runtime.pipeline.operator_state import States, restore
+from edgesdk.runtime.pipeline.services import FrameHistory
 from edgesdk.runtime.pipeline.stages import StageClock, StageGraph
 from edgesdk.runtime.shm_cleanup import shm_name
 from edgesdk.sinks import Sink
@@ -48,7 +49,7 @@ _LEAVE_NS = 1_500_000_000
 
 @runtime_checkable
 class ReloadableHistory(FrameHistory, Protocol):
-    """A :class:`~edgesdk.runtime.pipeline.camera_pipeline.FrameHistory` that follows reloads.
+    """A :class:`~edgesdk.runtime.pipeline.services.FrameHistory` that follows reloads.
 
     ``prepare`` may wait for the disk, and returns the folder of each camera that is to be recorded.
     ``apply`` puts them in force, on the dispatcher. ``wants_retry``: a folder that was unavailable

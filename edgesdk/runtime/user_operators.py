@@ -24,8 +24,7 @@ from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
 from edgesdk.inference.host import processor
 from edgesdk.models.wire import travels
 from edgesdk.runtime.execution.executor import Executor
-from edgesdk.runtime.execution.operator_threads import UserOperatorRunner as UserOperatorRunner
-from edgesdk.runtime.execution.operator_threads import run_call as run_call
+from edgesdk.runtime.execution.operator_threads import UserOperatorRunner
 from edgesdk.runtime.execution.request import Execution, OperatorCall, Outcome, version_of
 from edgesdk.runtime.isolation.proxies import WorkerOperator
 from edgesdk.runtime.pipeline.stages import thread_of

@@ -17,7 +17,8 @@ from edgesdk.models import ModelRegistry
 from edgesdk.models.card import ModelCard, load_card
 from edgesdk.models.comparison import admission, verdicts
 from edgesdk.models.comparison.admission import compare_with_cpu
-from edgesdk.node.diagnostics.accelerators import check_accelerators, try_devices
+from edgesdk.node.diagnostics.accelerators import check_accelerators
+from edgesdk.node.diagnostics.trials import try_devices
 from edgesdk.runtime.models.session import ModelLoader
 from edgesdk.testing.devices import StandInBackend
 from edgesdk.testing.models import onnx_file

@@ -12,8 +12,8 @@ import pytest
 
 from edgesdk.errors import CardError, ModelError, ModelNotFound, UsageError
 from edgesdk.models import ModelRegistry, default_cache, load_card
+from edgesdk.models.card import CATALOGUE
 from edgesdk.models.lookup.samples import assets
-from edgesdk.models.registry import CATALOGUE
 from edgesdk.models.requirements import PACKAGED, parse_requirements
 from tests.waiting import PATIENCE
 

@@ -9,7 +9,8 @@ import edgesdk as edge
 from edgesdk.cluster.models.stream import _card_without_addresses
 from edgesdk.errors import CardError
 from edgesdk.models import load_card
-from edgesdk.models.registry import CATALOGUE, pin_of
+from edgesdk.models.card import CATALOGUE
+from edgesdk.models.registry import pin_of
 from edgesdk.programs import watch
 
 PACKAGED = load_card(CATALOGUE / "objects-ssd.toml")

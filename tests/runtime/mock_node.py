@@ -14,7 +14,8 @@ from edgesdk.graph.ladders import add_model_lists
 from edgesdk.runtime.accounting.ledger import Ledger
 from edgesdk.runtime.delivery.results import ResultStream
 from edgesdk.runtime.execution.request import Outcome, Request
-from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline, Port
+from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline
+from edgesdk.runtime.pipeline.services import Port
 from edgesdk.runtime.pipeline.stages import StageClock, StageGraph
 from edgesdk.values import Detections
 

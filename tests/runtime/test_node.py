@@ -13,7 +13,7 @@ import pytest
 import edgesdk as edge
 from edgesdk.errors import Cancelled, ModelNotFound, UsageError
 from edgesdk.runtime import Node
-from edgesdk.runtime.pipeline.camera_pipeline import LOSSLESS_OPEN
+from edgesdk.runtime.pipeline.services import LOSSLESS_OPEN
 from tests.waiting import PATIENCE, wait_for
 
 SCENE = "synthetic:?width=128&height=96&fps=50&frames={frames}&seed=3&pace=fast"

@@ -22,9 +22,10 @@ from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.runtime import Node
 from edgesdk.runtime.accounting.latency import LatencyHistogram
 from edgesdk.runtime.accounting.stage_latencies import StageLatencies
+from edgesdk.runtime.execution.operator_threads import UserOperatorRunner, run_call
 from edgesdk.runtime.execution.request import OperatorCall, Outcome, Request
 from edgesdk.runtime.pipeline.stages import StageClock, StageGraph
-from edgesdk.runtime.user_operators import OperatorRegistry, UserOperatorRunner, run_call
+from edgesdk.runtime.user_operators import OperatorRegistry
 from tests.waiting import PATIENCE
 
 MS = 1_000_000

@@ -31,9 +31,9 @@ from edgesdk.cluster.models.stream import (
 )
 from edgesdk.cluster.transport.client import Addressee
 from edgesdk.errors import ClusterError, DigestMismatch, EdgeError, ModelNotFound, WireError
-from edgesdk.models.card import ModelCard
+from edgesdk.models.card import CATALOGUE, ModelCard
 from edgesdk.models.download import storage_error
-from edgesdk.models.registry import CATALOGUE, ModelRegistry
+from edgesdk.models.registry import ModelRegistry
 
 log = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from edgesdk.cluster.offload.codec import model_key
 from edgesdk.runtime.execution.request import LocalQueue
-from edgesdk.runtime.pipeline.camera_pipeline import NO_DEADLINE_NS
+from edgesdk.runtime.pipeline.services import NO_DEADLINE_NS
 
 if TYPE_CHECKING:
     from edgesdk.balance import Balancer

@@ -466,8 +466,7 @@ def default_folder() -> Path:
 
 def pool_authority() -> Path:
     """Returns where ``edgesdk serve`` keeps the CA of this machine's detector pool."""
-    from edgesdk.config import NodeConfig
-    from edgesdk.runtime.node_spec import state_directory
+    from edgesdk.config import NodeConfig, state_directory
 
     return state_directory(NodeConfig()) / "pool" / "authority"
 

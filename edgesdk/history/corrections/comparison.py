@@ -20,7 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.capture.readers.recordings import VIDEO_FOLDER
-from edgesdk.config import Config, NodeConfig
+from edgesdk.config import Config, NodeConfig, state_directory
 from edgesdk.core.heap import release_memory
 from edgesdk.graph import Application
 from edgesdk.history.corrections.changes import EventChanges
@@ -28,7 +28,6 @@ from edgesdk.history.events.result_columns import ResultLine, columns_of
 from edgesdk.inference.host import cpu_seconds
 from edgesdk.runtime import Node
 from edgesdk.runtime.models.manager import Progress
-from edgesdk.runtime.node_spec import state_directory
 from edgesdk.runtime.pipeline.score_heads import AdaptedModel, write_heads
 from edgesdk.support.time_units import SECOND
 

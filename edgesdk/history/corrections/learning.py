@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from edgesdk.config import Config, NodeConfig
+from edgesdk.config import Config, NodeConfig, state_directory
 from edgesdk.core.limits import available_bytes
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.graph import Application
@@ -33,7 +33,7 @@ from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.models.score_head import EMPTY_HEAD, Corrections
 from edgesdk.runtime.models.manager import Progress, open_sessions
 from edgesdk.runtime.models.session import ModelLoader
-from edgesdk.runtime.node_spec import cache_directory, state_directory
+from edgesdk.runtime.node_spec import cache_directory
 from edgesdk.runtime.pipeline.score_heads import AdaptedModel, read_heads
 from edgesdk.support.locks import locked_file
 from edgesdk.support.time_units import SECOND

@@ -29,18 +29,18 @@ from edgesdk.models.wire import pack_values, unpack_values
 from edgesdk.runtime import Node
 from edgesdk.runtime.accounting.ledger import Ledger
 from edgesdk.runtime.delivery.results import FrameResult, ResultStream, decoder_of, provenance
+from edgesdk.runtime.execution.operator_threads import UserOperatorRunner
 from edgesdk.runtime.execution.request import Outcome, Request, SparseImage
 from edgesdk.runtime.models.smaller_inputs import shortcut_for
 from edgesdk.runtime.pipeline.camera import CameraFeed, slots_needed
-from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline, FrameHistory, Port
+from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline
 from edgesdk.runtime.pipeline.dispatcher import FrameDispatcher
 from edgesdk.runtime.pipeline.operator_lifetimes import OperatorLifetimes
 from edgesdk.runtime.pipeline.score_heads import ScoreHeads, merge_heads
-from edgesdk.runtime.pipeline.services import Replay
+from edgesdk.runtime.pipeline.services import FrameHistory, Port, Replay
 from edgesdk.runtime.pipeline.stages import Stage, StageClock, StageGraph
 from edgesdk.runtime.pipeline.stored_values import BY_BOX
 from edgesdk.runtime.shm_cleanup import shm_name
-from edgesdk.runtime.user_operators import UserOperatorRunner
 from edgesdk.support.records import Provenance
 
 _POLL_SECONDS = 0.25

@@ -25,7 +25,6 @@ from edgesdk.history.replay.segment_messages import (
     FillRequest,
     SegmentStep,
 )
-from edgesdk.history.replay.segment_messages import FilledValue as FilledValue
 from edgesdk.history.replay.segment_pipeline import process_segment
 from edgesdk.history.replay.segment_uploads import SegmentUpload, SegmentUploads
 from edgesdk.runtime import Node

@@ -340,8 +340,9 @@ def _annotated_ns(line: bytes) -> int:
 def own_folders(config: Config, camera: str) -> list[Path]:
     """Returns the folders of *camera* in the history of the node with *config*, without those of
     other nodes on the same disk."""
+    from edgesdk.config import state_directory
     from edgesdk.history.store.ownership import read_owner_id
-    from edgesdk.runtime.node_spec import node_name, state_directory
+    from edgesdk.runtime.node_spec import node_name
 
     if config.history is None:
         return []
@@ -365,9 +366,9 @@ def folders_to_forget(
     as_node: *settings* identify the node. Otherwise the caller may be an administrator who owns
     none of the folders.
     """
+    from edgesdk.config import state_directory
     from edgesdk.history.store.location import read_note
     from edgesdk.history.store.ownership import closed_folders, read_owner_id
-    from edgesdk.runtime.node_spec import state_directory
 
     folders = folders_of(archive, camera)
     if not folders:

@@ -8,7 +8,7 @@ from edgesdk.sinks import Sink
 
 
 class BlankHistory:
-    """A :class:`~edgesdk.runtime.pipeline.camera_pipeline.FrameHistory` that stores nothing, for
+    """A :class:`~edgesdk.runtime.pipeline.services.FrameHistory` that stores nothing, for
     subclassing."""
 
     sink: Sink | None = None

@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from edgesdk.config.schema import DEFAULT_RESULTS_NS as DEFAULT_RESULTS_NS
+from edgesdk.config.schema import DEFAULT_RESULTS_NS
 from edgesdk.errors import HistoryError
 from edgesdk.history.store import adoption
 from edgesdk.history.store.hour_folders import days_of, names_in

@@ -10,7 +10,7 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-from edgesdk.config import Config
+from edgesdk.config import Config, state_directory
 from edgesdk.errors import CaptureError, UsageError
 from edgesdk.history.corrections.learning import (
     CameraDetector,
@@ -42,7 +42,7 @@ from edgesdk.models import ModelRegistry
 from edgesdk.models.card import ModelCard
 from edgesdk.models.card_schema import YoloX
 from edgesdk.runtime.models.manager import Progress, no_progress, open_sessions
-from edgesdk.runtime.node_spec import cache_directory, state_directory
+from edgesdk.runtime.node_spec import cache_directory
 from edgesdk.runtime.pipeline.score_heads import (
     AdaptedModel,
     check_heads,

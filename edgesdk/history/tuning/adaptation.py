@@ -20,7 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.capture.readers.geometry import CameraGeometry
-from edgesdk.config import Config
+from edgesdk.config import Config, state_directory
 from edgesdk.errors import CaptureError, EdgeError, UsageError
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.frame_annotations import Verdict, read_verdicts
@@ -29,7 +29,7 @@ from edgesdk.history.video.reader import open_video, upright_pixels
 from edgesdk.inference.discovery import excluding_remote_devices
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.models.postprocess.boxes import overlaps
-from edgesdk.models.registry import quality_of
+from edgesdk.models.requirements import quality_of
 from edgesdk.models.score_head import (
     FLOOR,
     LabelledFrame,
@@ -43,7 +43,7 @@ from edgesdk.runtime.execution.request import ImageRegion
 from edgesdk.runtime.models.loaded_model import LoadedModel
 from edgesdk.runtime.models.manager import open_sessions
 from edgesdk.runtime.models.session import ModelLoader
-from edgesdk.runtime.node_spec import cache_directory, state_directory
+from edgesdk.runtime.node_spec import cache_directory
 from edgesdk.runtime.pipeline.score_heads import AdaptedModel, read_heads, write_heads
 from edgesdk.values import Detections
 

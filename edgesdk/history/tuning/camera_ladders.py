@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from edgesdk.capture import Kind, parse_source
-from edgesdk.config import ApplicationConfig, Config
+from edgesdk.config import ApplicationConfig, Config, state_directory
 from edgesdk.graph import Application
 from edgesdk.graph.ladders import Ladder
 from edgesdk.history.replay.runner import replay_node
@@ -18,7 +18,6 @@ from edgesdk.history.tuning.ladder import Excerpt, LadderSearch
 from edgesdk.runtime import Node
 from edgesdk.runtime.loader import load_entry
 from edgesdk.runtime.models.manager import Progress, no_progress
-from edgesdk.runtime.node_spec import state_directory
 from edgesdk.runtime.pipeline.ladders import check_ladders, write_ladders
 
 

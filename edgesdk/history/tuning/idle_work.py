@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from edgesdk.config import Config, read_value
+from edgesdk.config import Config, read_value, state_directory
 from edgesdk.errors import EdgeError
 from edgesdk.graph import Application
 from edgesdk.history.replay.runner import replay_node
@@ -26,7 +26,7 @@ from edgesdk.history.tuning.ladder import Excerpt, LadderSearch
 from edgesdk.inference.discovery import excluding_remote_devices
 from edgesdk.runtime import Node
 from edgesdk.runtime.loader import decode_entries
-from edgesdk.runtime.node_spec import resolve, state_directory
+from edgesdk.runtime.node_spec import resolve
 from edgesdk.runtime.pipeline.ladders import write_ladders
 from edgesdk.support.time_units import HOUR
 

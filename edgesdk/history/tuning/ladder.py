@@ -17,7 +17,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.config import NodeConfig
+from edgesdk.config import NodeConfig, state_directory
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.graph import Application
 from edgesdk.graph.frames import FrameInfo, FrameView
@@ -29,7 +29,7 @@ from edgesdk.runtime import Node
 from edgesdk.runtime.delivery.results import FrameResult
 from edgesdk.runtime.models.manager import Progress, no_progress, open_sessions
 from edgesdk.runtime.models.session import ModelLoader
-from edgesdk.runtime.node_spec import cache_directory, state_directory
+from edgesdk.runtime.node_spec import cache_directory
 from edgesdk.runtime.pipeline.ladders import read_ladders
 from edgesdk.support.durations import format_count
 from edgesdk.support.time_units import SECOND

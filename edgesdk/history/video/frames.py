@@ -14,8 +14,7 @@ from numpy.typing import NDArray
 
 from edgesdk.capture.colours.conversion import FrameConverter
 from edgesdk.capture.readers.geometry import stated_pixel_aspect
-from edgesdk.capture.readers.recordings import file_of as file_of
-from edgesdk.capture.readers.recordings import is_small_frame
+from edgesdk.capture.readers.recordings import file_of, is_small_frame
 from edgesdk.capture.recording.files import unpadded_size
 from edgesdk.capture.recording.lead_in import is_independent, needed_packets
 from edgesdk.capture.recording.links import seek_before

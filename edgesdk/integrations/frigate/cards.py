@@ -15,9 +15,10 @@ from pathlib import PurePosixPath
 from typing import Any, NamedTuple
 
 from edgesdk.errors import ModelInvalid
-from edgesdk.models.drafting.file_format import BACKENDS, EDGE_TPU, Signature, TensorShape
+from edgesdk.models.drafting.file_format import BACKENDS, EDGE_TPU
 from edgesdk.models.input_range import convention_of, input_range
 from edgesdk.models.postprocess.detection import boxes_of_strides
+from edgesdk.models.signature import Signature, TensorShape
 
 _TOP_BOXES = {"score": 0.4, "max_detections": 20}
 _NMS = {**_TOP_BOXES, "iou": 0.4, "agnostic": True}

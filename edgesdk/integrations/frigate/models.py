@@ -20,11 +20,16 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 import msgspec
 
 from edgesdk.errors import ModelInvalid, ModelNotFound
-from edgesdk.integrations.frigate.cards import MODEL_TYPES as MODEL_TYPES
-from edgesdk.integrations.frigate.cards import InputForm as InputForm
-from edgesdk.integrations.frigate.cards import VariantFile, card_document, input_size, likely_form
+from edgesdk.integrations.frigate.cards import (
+    InputForm,
+    VariantFile,
+    card_document,
+    input_size,
+    likely_form,
+)
 from edgesdk.models.download import storage_error
-from edgesdk.models.drafting.file_format import BACKENDS, Signature, format_of, read_signature
+from edgesdk.models.drafting.file_format import BACKENDS, format_of, read_signature
+from edgesdk.models.signature import Signature
 from edgesdk.support.files import write_atomically
 
 if TYPE_CHECKING:

@@ -38,9 +38,9 @@ from edgesdk.integrations.frigate.protocol import (
     image_of,
     read_header,
     read_tensor,
+    rows_of,
     scale_of,
 )
-from edgesdk.integrations.frigate.protocol import rows_of as rows_of
 from edgesdk.integrations.frigate.unix_socket import restrict_socket, socket_file
 from edgesdk.support.background import BackgroundLoop
 

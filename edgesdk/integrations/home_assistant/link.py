@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from edgesdk.config import state_directory
 from edgesdk.graph.operators import total_fields
 from edgesdk.integrations.home_assistant.activity import ActivityTracker
 from edgesdk.integrations.home_assistant.entities import NodeDetails
@@ -24,7 +25,6 @@ from edgesdk.integrations.home_assistant.shared_cameras import SharedCameraRoles
 from edgesdk.integrations.home_assistant.totals import TotalResets
 from edgesdk.integrations.problems import StreamName
 from edgesdk.runtime.accounting.totals import TotalName, start_of_day
-from edgesdk.runtime.node_spec import state_directory
 
 if TYPE_CHECKING:
     from edgesdk.graph.plan import ExecutionPlan

@@ -106,8 +106,7 @@ def pool_folder() -> Path:
     """Returns the directory of this machine's pool credentials, and of the CA if it runs
     ``serve``.
     """
-    from edgesdk.config import NodeConfig
-    from edgesdk.runtime.node_spec import state_directory
+    from edgesdk.config import NodeConfig, state_directory
 
     return state_directory(NodeConfig()) / "pool"
 

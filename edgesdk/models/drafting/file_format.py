@@ -8,9 +8,7 @@ from pathlib import Path
 from edgesdk.errors import EdgeError, ModelInvalid
 from edgesdk.inference import ModelFile, TensorSpec
 from edgesdk.models.bare_file import open_model_file
-from edgesdk.models.signature import Signature as Signature
-from edgesdk.models.signature import TensorShape as TensorShape
-from edgesdk.models.signature import tflite_signature
+from edgesdk.models.signature import Signature, TensorShape, tflite_signature
 
 EDGE_TPU = "_edgetpu.tflite"
 BACKENDS = {

@@ -47,7 +47,6 @@ from edgesdk.support import toml
 from edgesdk.support.child import is_bundled
 from edgesdk.support.files import write_atomically
 from edgesdk.support.model_references import MODEL_SUFFIXES
-from edgesdk.support.model_references import is_address as is_address
 from edgesdk.support.redaction import redact
 
 if TYPE_CHECKING:

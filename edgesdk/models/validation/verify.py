@@ -39,7 +39,6 @@ from edgesdk.models.validation.probe import (
     probe_boxes,
     unmatched,
 )
-from edgesdk.models.validation.probe import golden_image as golden_image
 
 Outcome = Literal["agrees", "disagrees", "runs", "failed", "unavailable", "absent"]
 MAX_GOLDEN_BYTES = 16 << 20

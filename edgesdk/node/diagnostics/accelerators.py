@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 
 from edgesdk.inference.bus import Accelerator, find_accelerators
 from edgesdk.node.diagnostics.trials import best_trial
-from edgesdk.node.diagnostics.trials import try_devices as try_devices
 from edgesdk.support.records import Check
 
 if TYPE_CHECKING:

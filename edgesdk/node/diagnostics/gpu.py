@@ -9,7 +9,7 @@ from edgesdk.errors import EdgeError
 from edgesdk.inference.discovery import discover
 from edgesdk.inference.selftest import run_self_test
 from edgesdk.inference.worker_process import call_once
-from edgesdk.support.model_references import GPU_MODELS as GPU_MODELS
+from edgesdk.support.model_references import GPU_MODELS
 
 _ONNX_BACKENDS = frozenset({"onnxruntime", "openvino"})
 _PROBE_S = 120.0

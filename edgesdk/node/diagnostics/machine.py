@@ -14,9 +14,10 @@ from edgesdk.errors import EdgeError
 from edgesdk.inference import discover, get_backend
 from edgesdk.inference.discovery import BackendEntry
 from edgesdk.inference.host import cores, processor
-from edgesdk.node.diagnostics.accelerators import check_accelerators, try_devices
+from edgesdk.node.diagnostics.accelerators import check_accelerators
 from edgesdk.node.diagnostics.conformance import check_conformance
 from edgesdk.node.diagnostics.system import check_machine, interpreter
+from edgesdk.node.diagnostics.trials import try_devices
 from edgesdk.support.records import Check, CheckState
 
 if TYPE_CHECKING:

@@ -82,8 +82,7 @@ def install_service(command: str, file: Path) -> None:
     root. Raises UsageError where a step fails. Prints a warning if it cannot protect the user's
     shared memory from a logout.
     """
-    from edgesdk.config import load_config
-    from edgesdk.runtime.node_spec import state_directory
+    from edgesdk.config import load_config, state_directory
 
     unit = _unit_file(command)
     config = load_config(file)
@@ -228,7 +227,8 @@ def _writable_folders(
     command: str, file: Path, config: Config, socket_folders: Sequence[Path]
 ) -> list[Path]:
     """Returns the folders that the service writes to, as absolute paths."""
-    from edgesdk.runtime.node_spec import cache_directory, state_directory
+    from edgesdk.config import state_directory
+    from edgesdk.runtime.node_spec import cache_directory
 
     folders = [state_directory(config.node), cache_directory(config.node), *socket_folders]
     if config.history is not None:

@@ -28,7 +28,7 @@ from edgesdk.node.loop.result import RunResult
 from edgesdk.node.loop.tap import note_latest, result_of, shapes_of
 from edgesdk.runtime import Node
 from edgesdk.runtime.models.manager import no_progress
-from edgesdk.runtime.pipeline.camera_pipeline import LOSSLESS_HELD
+from edgesdk.runtime.pipeline.services import LOSSLESS_HELD
 from edgesdk.support.child import OwnerProcess
 from edgesdk.support.images.files import decode_image, read_image
 

@@ -30,7 +30,8 @@ from edgesdk.runtime import Node
 from edgesdk.runtime.accounting.ledger import Ledger
 from edgesdk.runtime.delivery.results import FrameResult, ResultStream
 from edgesdk.runtime.pipeline.camera import CameraFeed, demand_of, slots_needed
-from edgesdk.runtime.pipeline.camera_pipeline import LOSSLESS_OPEN, CameraPipeline, FrameHistory
+from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline
+from edgesdk.runtime.pipeline.services import LOSSLESS_OPEN, FrameHistory
 from edgesdk.runtime.pipeline.stages import StageClock, StageGraph
 from edgesdk.runtime.shm_cleanup import shm_name
 from edgesdk.support.durations import format_count

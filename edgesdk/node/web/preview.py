@@ -20,8 +20,7 @@ from functools import partial
 from typing import NamedTuple
 
 from edgesdk.node.web.drawing import draw, placeholder
-from edgesdk.support.images.preview import PeerImage, PreviewFrame
-from edgesdk.support.images.preview import PreviewStyle as PreviewStyle
+from edgesdk.support.images.preview import PeerImage, PreviewFrame, PreviewStyle
 from edgesdk.support.web.views import NodeView, PeerCameraView
 
 _log = logging.getLogger("edgesdk.node.web")

@@ -15,10 +15,10 @@ from edgesdk.node.web.preview import (
     PERIOD_S,
     CameraPreview,
     PreviewHub,
-    PreviewStyle,
     PreviewUpdate,
     TooManyViewers,
 )
+from edgesdk.support.images.preview import PreviewStyle
 from edgesdk.support.records import encode
 from edgesdk.support.time_units import SECOND
 

@@ -15,14 +15,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from edgesdk.config import Config, ResultsConfig
+from edgesdk.config import Config, ResultsConfig, state_directory
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.runtime.accounting.failing_streams import FailureTracker
 from edgesdk.runtime.accounting.ledger import End, Journal, UnfinishedEntry, read_tail
 from edgesdk.runtime.accounting.recovery import CrashRecovery
 from edgesdk.runtime.delivery.results import FrameResult, ResultStream, record
 from edgesdk.runtime.delivery.results_ring import ResultsRing
-from edgesdk.runtime.node_spec import state_directory
 from edgesdk.sinks import Sink, SinkSet
 from edgesdk.sinks.jobs import JobResults
 from edgesdk.sinks.jsonl import JsonLinesSink

@@ -5,10 +5,11 @@ from __future__ import annotations
 import logging
 import threading
 
+from edgesdk.config import state_directory
 from edgesdk.errors import EdgeError, ModelError
 from edgesdk.models import ModelRegistry
 from edgesdk.runtime.models.manager import download_progress, no_progress
-from edgesdk.runtime.node_spec import NodeSpec, state_directory
+from edgesdk.runtime.node_spec import NodeSpec
 from edgesdk.runtime.pipeline.score_heads import has_updates
 
 log = logging.getLogger(__name__)

@@ -37,13 +37,12 @@ from edgesdk.runtime.pipeline.frame_views import FrameLease
 from edgesdk.runtime.pipeline.inference.failures import MAX_REASON_LENGTH, StageFailures
 from edgesdk.runtime.pipeline.inference.runner import InferenceRunner
 from edgesdk.runtime.pipeline.ladders import RungChoice
-from edgesdk.runtime.pipeline.services import LOSSLESS_HELD as LOSSLESS_HELD
-from edgesdk.runtime.pipeline.services import LOSSLESS_OPEN as LOSSLESS_OPEN
-from edgesdk.runtime.pipeline.services import MAX_PARALLEL as MAX_PARALLEL
-from edgesdk.runtime.pipeline.services import NO_DEADLINE_NS as NO_DEADLINE_NS
-from edgesdk.runtime.pipeline.services import FrameHistory as FrameHistory
-from edgesdk.runtime.pipeline.services import PipelineServices, replay_of
-from edgesdk.runtime.pipeline.services import Port as Port
+from edgesdk.runtime.pipeline.services import (
+    NO_DEADLINE_NS,
+    PipelineServices,
+    Port,
+    replay_of,
+)
 from edgesdk.runtime.pipeline.stages import RequestedOutputs, Stage, StageClock, StageGraph
 from edgesdk.support.records import Provenance
 from edgesdk.values import Detections

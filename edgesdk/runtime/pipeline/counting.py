@@ -13,8 +13,11 @@ from edgesdk.graph.operators.count import TrackCount, ZoneCount
 from edgesdk.graph.operators.presence import PresentBefore
 from edgesdk.graph.operators.track_context import TrackContext
 from edgesdk.runtime.accounting.totals import TotalName, TotalsStore
-from edgesdk.runtime.pipeline.tracking import VIEW_MOVES_KEY as VIEW_MOVES_KEY
-from edgesdk.runtime.pipeline.tracking import CounterWithTotals, Tracking, trackers_in
+from edgesdk.runtime.pipeline.tracking import (
+    CounterWithTotals,
+    Tracking,
+    trackers_in,
+)
 from edgesdk.support.time_units import SECOND
 from edgesdk.values import Detections, Measurement
 

@@ -20,12 +20,13 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from edgesdk.balance.ladder import PERIOD_NS, LadderPolicy, Pressure, Rung
+from edgesdk.config import state_directory
 from edgesdk.errors import UsageError
 from edgesdk.graph.ladders import Ladder, add_ladders, in_classes_of
 from edgesdk.graph.model_lists import in_score_scale_of
 from edgesdk.graph.plan import Card, ExecutionPlan, PlannedLadder, PlannedRung
 from edgesdk.runtime.models.rescoring import Rescoring
-from edgesdk.runtime.node_spec import NodeSpec, state_directory
+from edgesdk.runtime.node_spec import NodeSpec
 from edgesdk.runtime.pipeline.frame_task import FrameTask
 from edgesdk.runtime.pipeline.score_heads import check_heads, read_heads
 from edgesdk.runtime.pipeline.stages import ActiveStages, Stage, StageGraph

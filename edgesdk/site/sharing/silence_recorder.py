@@ -6,9 +6,9 @@ import time
 from typing import TYPE_CHECKING, cast
 
 from edgesdk.capture import CameraState
+from edgesdk.config import state_directory
 from edgesdk.history.counts.node_counts import planned_counters
 from edgesdk.history.counts.silences import CHECK_US, SilenceStore
-from edgesdk.runtime.node_spec import state_directory
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.time_units import MICROSECOND, SECOND

@@ -24,11 +24,12 @@ from edgesdk.errors import PeerFailed
 from edgesdk.graph import compile_applications
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.models import load_card
+from edgesdk.runtime.execution.operator_threads import UserOperatorRunner
 from edgesdk.runtime.execution.request import ImageRegion, OperatorCall, Outcome, Request, Terms
 from edgesdk.runtime.models.loaded_model import KnownModel
 from edgesdk.runtime.models.session import ModelLoader
 from edgesdk.runtime.privacy import CameraPrivacy
-from edgesdk.runtime.user_operators import OperatorRegistry, RemoteOperator, UserOperatorRunner
+from edgesdk.runtime.user_operators import OperatorRegistry, RemoteOperator
 from tests.waiting import LONGER_THAN_PATIENCE, PATIENCE, wait_for
 
 FAR = 1 << 62

@@ -19,9 +19,9 @@ from edgesdk.cluster.detection_pool import UploadCopies
 from edgesdk.config import NodeConfig
 from edgesdk.errors import ModelInvalid
 from edgesdk.integrations.detection import Answer
-from edgesdk.integrations.frigate.cards import usual_scale
-from edgesdk.integrations.frigate.models import FrigateModels, InputForm
-from edgesdk.integrations.frigate.server import rows_of
+from edgesdk.integrations.frigate.cards import InputForm, usual_scale
+from edgesdk.integrations.frigate.models import FrigateModels
+from edgesdk.integrations.frigate.protocol import rows_of
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.models.preprocess import Geometry, ResizedImage
 from edgesdk.runtime.models.manager import open_sessions

@@ -20,7 +20,7 @@ from edgesdk.integrations.frigate.config import read_frigate_config
 from edgesdk.integrations.frigate.models import FrigateModels, write_if_changed
 from edgesdk.integrations.frigate.settings import settings_for
 from edgesdk.models import ModelRegistry
-from edgesdk.models.drafting.file_format import Signature, TensorShape
+from edgesdk.models.signature import Signature, TensorShape
 from tests.backends import chips
 from tests.integrations.frigate.test_server import (
     BOXES,

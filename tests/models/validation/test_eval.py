@@ -20,7 +20,7 @@ from edgesdk.config import Config, NodeConfig, ServeConfig
 from edgesdk.core.yuv import YuvImage
 from edgesdk.integrations.servers import IntegrationServers
 from edgesdk.models import load_card
-from edgesdk.models.registry import CATALOGUE
+from edgesdk.models.card import CATALOGUE
 from edgesdk.models.validation.dataset import read_dataset
 from edgesdk.runtime import Node
 from edgesdk.runtime.models.loaded_model import KnownModel

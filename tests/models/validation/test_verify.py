@@ -16,8 +16,8 @@ from edgesdk.cli.models import app
 from edgesdk.errors import CardError, WorkerCrashed
 from edgesdk.inference import Device, discovery, register_backend
 from edgesdk.models import ModelCard, load_card
+from edgesdk.models.validation.probe import golden_image
 from edgesdk.models.validation.verify import (
-    golden_image,
     largest_difference,
     record_golden,
     sample_outputs,

@@ -20,7 +20,8 @@ from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.runtime.accounting.ledger import Ledger
 from edgesdk.runtime.delivery.results import FrameResult, ResultStream
 from edgesdk.runtime.execution.request import Outcome, Request
-from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline, Port
+from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline
+from edgesdk.runtime.pipeline.services import Port
 from edgesdk.runtime.pipeline.stages import StageClock, StageGraph
 from edgesdk.support.records import Provenance
 
