@@ -23,14 +23,7 @@ from edgesdk.history.audit.audits import audit, audited_spans
 from edgesdk.history.audit.comparison import AuditReport, AuditShare, LineName, compare
 from edgesdk.history.audit.tally import CrossingTally, times_by_line, with_periods
 from edgesdk.history.audit.tally_file import read_tally
-from edgesdk.history.counts.logs import (
-    SECOND_US,
-    SLOT_US,
-    CounterLog,
-    TimeSpan,
-    spans_without,
-    united_spans,
-)
+from edgesdk.history.counts.logs import SECOND_US, SLOT_US, CounterLog, TimeSpan
 from edgesdk.history.counts.periods import with_offset
 from edgesdk.history.counts.report import CountReport
 from edgesdk.history.replay.configured import (
@@ -47,6 +40,7 @@ from edgesdk.history.web_view import HistoryPage
 from edgesdk.support.durations import format_time, is_whole_day
 from edgesdk.support.model_references import WATCH_FPS
 from edgesdk.support.records import print_line
+from edgesdk.support.spans import spans_without, united_spans
 from edgesdk.support.time_units import DAY, MILLISECOND
 
 _LEAD_MS = 3000  # a link's video begins this long before the crossing

@@ -22,7 +22,7 @@ from edgesdk.errors import EdgeError, ModelNotFound, UsageError
 from edgesdk.graph import Application
 from edgesdk.graph.place import format_user_error
 from edgesdk.graph.plan import ExecutionPlan
-from edgesdk.history.counts.logs import SECOND_US, TimeSpan, spans_without
+from edgesdk.history.counts.logs import SECOND_US, TimeSpan
 from edgesdk.history.counts.node_counts import planned_counters
 from edgesdk.history.counts.periods import report_periods
 from edgesdk.history.counts.report import CountReport
@@ -55,6 +55,7 @@ from edgesdk.runtime.models.manager import Progress
 from edgesdk.runtime.node_spec import cache_directory, node_name
 from edgesdk.support.durations import format_count, format_time
 from edgesdk.support.redaction import redact
+from edgesdk.support.spans import spans_without
 from edgesdk.support.time_units import HOUR, MICROSECOND, MINUTE, SECOND
 
 # The other model sees all of the video, so a gap in the configured counts would look like its gain.

@@ -6,13 +6,13 @@ Times are UTC milliseconds.
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from edgesdk.history.operation_body import TimelineRow
 from edgesdk.support.snapshot import OwnerPeriod
+from edgesdk.support.spans import united_spans
 
 Period = tuple[float, float]
-_Time = TypeVar("_Time", bound=float)
 
 
 class RecordedPart(NamedTuple):
@@ -21,20 +21,9 @@ class RecordedPart(NamedTuple):
     end_ms: float
 
 
-def united(periods: Iterable[tuple[_Time, _Time]]) -> list[tuple[_Time, _Time]]:
-    """Returns *periods* in order, with those that overlap as one."""
-    merged: list[tuple[_Time, _Time]] = []
-    for start_ms, end_ms in sorted(periods):
-        if merged and start_ms <= merged[-1][1]:
-            merged[-1] = merged[-1][0], max(end_ms, merged[-1][1])
-        else:
-            merged.append((start_ms, end_ms))
-    return merged
-
-
 def merged_row(rows: Sequence[TimelineRow]) -> TimelineRow:
     """Returns one timeline row for *rows*. A time step has the highest of their counts."""
-    video = united(period for row in rows for period in row.video)
+    video = united_spans(period for row in rows for period in row.video)
     peaks = sorted(peak for row in rows for peak in row.found)
     highest_by_step = {peak[0]: peak for peak in peaks}
     refusal = rows[0].refusal if rows and all(row.refusal for row in rows) else ""
@@ -78,6 +67,6 @@ def missing_periods(
 
     missing = []
     for (name, node), parts in by_owner.items():
-        for start_ms, end_ms in united(parts):
+        for start_ms, end_ms in united_spans(parts):
             missing.append({"camera": name, "node": node, "from": start_ms, "to": end_ms})
     return missing

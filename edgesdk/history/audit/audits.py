@@ -11,10 +11,11 @@ from edgesdk.history.audit.comparison import AuditReport, LineName, compare
 from edgesdk.history.audit.tally import CrossingTally, TallyStore
 from edgesdk.history.audit.tally_file import tally_csv
 from edgesdk.history.counts.copies import by_counter
-from edgesdk.history.counts.logs import HOUR_US, CounterLog, TimeSpan, united_spans
+from edgesdk.history.counts.logs import HOUR_US, CounterLog, TimeSpan
 from edgesdk.history.counts.repeats import combined
 from edgesdk.history.operation_body import converted
 from edgesdk.support.node_requests import is_too_old
+from edgesdk.support.spans import united_spans
 
 _HOUR_MS = HOUR_US // 1000
 _MARGIN_MS = 10_000  # around a period, for the counts that match its first and last crossings

@@ -19,14 +19,9 @@ from edgesdk.history.audit.pairing import (
     shifts_of,
 )
 from edgesdk.history.audit.tally import CrossingTally, TrueCrossing
-from edgesdk.history.counts.logs import (
-    DIRECTIONS,
-    CounterLog,
-    TimeSpan,
-    spans_without,
-    united_spans,
-)
+from edgesdk.history.counts.logs import DIRECTIONS, CounterLog, TimeSpan
 from edgesdk.support.model_references import WATCH_FPS
+from edgesdk.support.spans import spans_without, united_spans
 
 _MAX_EXPLAINED = 50  # misses; each takes a short recount
 _Z_95 = 1.96

@@ -14,8 +14,9 @@ import msgspec
 from msgspec import Meta
 
 from edgesdk.errors import EdgeError, UsageError
-from edgesdk.history.counts.logs import TimeSpan, united_spans
+from edgesdk.history.counts.logs import TimeSpan
 from edgesdk.support.files import write_atomically
+from edgesdk.support.spans import united_spans
 from edgesdk.support.stores import DamagedDocument, read_document
 
 MAX_CROSSINGS = 20_000

@@ -22,8 +22,9 @@ from edgesdk.history.audit.tally import (
     with_periods,
 )
 from edgesdk.history.audit.tally_rows import COLUMNS, TallyRow, tally_rows
-from edgesdk.history.counts.logs import TimeSpan, united_spans
+from edgesdk.history.counts.logs import TimeSpan
 from edgesdk.support.durations import is_time_of_day, parse_time
+from edgesdk.support.spans import united_spans
 from edgesdk.support.time_units import HOUR, MILLISECOND
 from edgesdk.support.web.spreadsheet import csv_chunks
 

@@ -16,6 +16,7 @@ from edgesdk.history.store.frame_annotations import Verdict
 from edgesdk.history.store.spans import Span
 from edgesdk.history.store.values import ValueReader
 from edgesdk.models.postprocess.boxes import overlaps
+from edgesdk.support.spans import spans_without
 from edgesdk.support.time_units import MICROSECOND, SECOND
 
 _TOTAL_NS = 300 * SECOND
@@ -78,11 +79,9 @@ def _clip_around(moment_ns: int, periods: Sequence[_Period]) -> _Period | None:
     return None
 
 
-def _without(periods: Sequence[_Period], cut_start_ns: int, cut_end_ns: int) -> list[_Period]:
+def _without(periods: list[_Period], cut_start_ns: int, cut_end_ns: int) -> list[_Period]:
     """Returns the parts of *periods* outside a cut that are long enough for a clip."""
-    parts = []
-    for start_ns, end_ns in periods:
-        parts += [(start_ns, min(end_ns, cut_start_ns)), (max(start_ns, cut_end_ns), end_ns)]
+    parts = spans_without(periods, [(cut_start_ns, cut_end_ns)])
     return [(start_ns, end_ns) for start_ns, end_ns in parts if end_ns - start_ns >= _MIN_CLIP_NS]
 
 

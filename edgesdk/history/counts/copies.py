@@ -18,18 +18,12 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from edgesdk.errors import HistoryError
-from edgesdk.history.counts.logs import (
-    CounterLog,
-    TimeSpan,
-    joined_spans,
-    united_spans,
-    with_new_frames,
-    without,
-)
+from edgesdk.history.counts.logs import CounterLog, TimeSpan, joined_spans, with_new_frames, without
 from edgesdk.history.events.summary import CounterKind
 from edgesdk.history.store.hour_files import COPIES_FILE, COPIES_TAG
 from edgesdk.support.files import write_atomically
 from edgesdk.support.locks import locked_folder
+from edgesdk.support.spans import united_spans
 from edgesdk.support.stores import check_version, read_dispensable_document
 from edgesdk.support.time_units import MICROSECOND
 

@@ -6,7 +6,6 @@ Times are UTC microseconds, as in packed results.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import pairwise
 from typing import Literal, NamedTuple, TypeVar
 
 import msgspec
@@ -28,6 +27,7 @@ from edgesdk.history.events.summary import (
     StoredEvent,
     row_of,
 )
+from edgesdk.support.spans import spans_without
 from edgesdk.support.speeds import METRES_PER_SECOND
 
 SECOND_US = 1_000_000
@@ -291,23 +291,6 @@ def joined_spans(
     return [*early[:-1], (early[-1][0], max(early[-1][1], late[0][1])), *late[1:]]
 
 
-def united_spans(spans: Iterable[TimeSpan]) -> list[TimeSpan]:
-    """Returns *spans* in order, with those that overlap as one."""
-    united: list[TimeSpan] = []
-    for start_us, end_us in sorted(spans):
-        if united and start_us <= united[-1][1]:
-            united[-1] = united[-1][0], max(end_us, united[-1][1])
-        else:
-            united.append((start_us, end_us))
-    return united
-
-
-def any_overlap(groups: Iterable[Iterable[TimeSpan]]) -> bool:
-    """Returns whether spans of two different *groups* overlap."""
-    spans = sorted(span for group in groups for span in united_spans(group))
-    return any(later[0] < earlier[1] for earlier, later in pairwise(spans))
-
-
 def in_slots(log: CounterLog) -> SlotCounts:
     """Returns the counts of the *log* of one hour."""
     counts: dict[str, list[int]] = {}
@@ -350,8 +333,8 @@ def without(log: CounterLog, excluded: Iterable[TimeSpan]) -> CounterLog:
         log = CounterLog(
             log.kind,
             [item for item in log.counted if not start_us <= item[0] <= end_us],
-            _outside(log.analysed, start_us, end_us),
-            _outside(log.unreliable, start_us, end_us),
+            spans_without(log.analysed, [(start_us, end_us)]),
+            spans_without(log.unreliable, [(start_us, end_us)]),
             [item for item in log.values if not start_us <= item.time_us <= end_us],
             [item for item in log.attributes if not start_us <= item.time_us <= end_us],
         )
@@ -371,20 +354,3 @@ def within(log: CounterLog, period: TimeSpan) -> CounterLog:
     attributes = [item for item in log.attributes if start_us <= item.time_us < end_us]
     spans = inside(log.analysed), inside(log.unreliable)
     return CounterLog(log.kind, counted, *spans, values, attributes)
-
-
-def spans_without(spans: list[TimeSpan], excluded: Iterable[TimeSpan]) -> list[TimeSpan]:
-    """Returns the parts of *spans* outside the *excluded* ones."""
-    for start_us, end_us in excluded:
-        spans = _outside(spans, start_us, end_us)
-    return spans
-
-
-def _outside(spans: Iterable[TimeSpan], start_us: int, end_us: int) -> list[TimeSpan]:
-    parts = []
-    for first_us, last_us in spans:
-        if first_us < start_us:
-            parts.append((first_us, min(last_us, start_us)))
-        if last_us > end_us:
-            parts.append((max(first_us, end_us), last_us))
-    return parts

@@ -28,7 +28,6 @@ from edgesdk.history.counts.logs import (
     SLOTS_PER_DAY,
     SlotCounts,
     TimeSpan,
-    any_overlap,
     joined_spans,
     output_of,
 )
@@ -39,6 +38,7 @@ from edgesdk.history.events.summary import Column, CounterKind
 from edgesdk.history.places.report import PlaceReport
 from edgesdk.history.store.hour_files import COUNTS_FILE
 from edgesdk.history.store.hour_folders import days_of, hours_of
+from edgesdk.support.spans import any_overlap
 from edgesdk.support.time_units import DAY, MICROSECOND
 
 if TYPE_CHECKING:

@@ -11,13 +11,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import combinations, permutations
 from typing import TypeVar
 
-from edgesdk.history.counts.logs import (
-    CounterLog,
-    ObjectAttribute,
-    ObjectValues,
-    TimeSpan,
-    united_spans,
-)
+from edgesdk.history.counts.logs import CounterLog, ObjectAttribute, ObjectValues, TimeSpan
+from edgesdk.support.spans import common_spans, united_spans
 
 _MIN_OVERLAP_US = 1_000_000  # at a handover, both nodes may analyse a few frames
 _SAME_TIME_US = 1_000_000
@@ -46,7 +41,9 @@ def find_repeats(logs: Mapping[str, CounterLog]) -> Repeats:
         counts[source] = sorted(count for count in numbered if count[2] not in repeats[source])
 
     for first, second in combinations(sorted(logs), 2):
-        for overlap in _overlaps(logs[first].analysed, logs[second].analysed):
+        for overlap in common_spans(logs[first].analysed, logs[second].analysed):
+            if overlap[1] - overlap[0] < _MIN_OVERLAP_US:
+                continue
             for index in _paired(counts[first], counts[second], overlap):
                 repeats[second].setdefault(index, set()).add(first)
     return repeats
@@ -95,21 +92,6 @@ def _present_at_opening(log: CounterLog, other: CounterLog) -> Iterator[int]:
             for index, (time_us, _, _) in enumerate(log.counted):
                 if start_us <= time_us < after_us:
                     yield index
-
-
-def _overlaps(first: Sequence[TimeSpan], second: Sequence[TimeSpan]) -> Iterator[TimeSpan]:
-    """Yields where two ordered lists of spans overlap."""
-    first_index = 0
-    second_index = 0
-    while first_index < len(first) and second_index < len(second):
-        start_us = max(first[first_index][0], second[second_index][0])
-        end_us = min(first[first_index][1], second[second_index][1])
-        if end_us - start_us >= _MIN_OVERLAP_US:
-            yield start_us, end_us
-        if first[first_index][1] == end_us:
-            first_index += 1
-        else:
-            second_index += 1
 
 
 _Count = tuple[int, str, int]

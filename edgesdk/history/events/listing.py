@@ -9,7 +9,7 @@ from typing import Annotated, Literal, NamedTuple
 import msgspec
 
 from edgesdk.graph.events import FieldValue
-from edgesdk.history.counts.logs import TimeSpan, any_overlap
+from edgesdk.history.counts.logs import TimeSpan
 from edgesdk.history.events.cache import (
     CacheHeader,
     ResultFiles,
@@ -23,6 +23,7 @@ from edgesdk.history.events.summary import (
     attribute_texts,
     longest_stays,
 )
+from edgesdk.support.spans import any_overlap
 
 LATEST_US = 1 << 52
 MAX_EVENTS = 5000

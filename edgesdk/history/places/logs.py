@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 from msgspec import Meta
 
-from edgesdk.history.counts.logs import TimeSpan, joined_spans, spans_without, united_spans
+from edgesdk.history.counts.logs import TimeSpan, joined_spans
 from edgesdk.history.events.summary import CounterKind
+from edgesdk.support.spans import spans_without, united_spans
 
 if TYPE_CHECKING:
     from edgesdk.config import Config, PlaceConfig

@@ -15,17 +15,11 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from edgesdk.history.counts.logs import (
-    SECOND_US,
-    SLOT_US,
-    CounterLog,
-    TimeSpan,
-    spans_without,
-    united_spans,
-)
+from edgesdk.history.counts.logs import SECOND_US, SLOT_US, CounterLog, TimeSpan
 from edgesdk.history.counts.repeats import combined
 from edgesdk.history.places.listings import CountedPart
 from edgesdk.history.places.logs import CounterHistory
+from edgesdk.support.spans import spans_without, united_spans
 
 _RESTART_US = 30 * SECOND_US  # includes the 10 s between two results of a still scene
 _STILL_US = 10 * SECOND_US  # without a crossing, on both sides of a restart

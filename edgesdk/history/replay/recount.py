@@ -26,8 +26,6 @@ from edgesdk.history.counts.logs import (
     counter_logs,
     joined_spans,
     spans_of,
-    spans_without,
-    united_spans,
     within,
 )
 from edgesdk.history.events.cache import read_cache, result_files, updated
@@ -40,6 +38,7 @@ from edgesdk.history.store.archive import Archive
 from edgesdk.runtime.pipeline.stages import StageGraph
 from edgesdk.runtime.pipeline.stored_values import BY_BOX, keys_of
 from edgesdk.support.records import encode
+from edgesdk.support.spans import spans_without, united_spans
 from edgesdk.support.time_units import MICROSECOND
 
 # A shorter lack of values is a start or an overload, which the stored counts have too, or a crash.

@@ -35,6 +35,7 @@ from edgesdk.history.store.values import (
     small_frames,
 )
 from edgesdk.support.durations import parse_time
+from edgesdk.support.spans import united_spans
 from edgesdk.support.stores import check_document, check_folder
 from edgesdk.support.time_units import HOUR, MILLISECOND, SECOND
 
@@ -147,7 +148,7 @@ class Archive:
 
         return [
             (max(first_ns, start_ns), min(last_ns, end_ns))
-            for first_ns, last_ns in _merged_across_gaps(periods)
+            for first_ns, last_ns in united_spans(periods, _GAP_NS)
             if first_ns < end_ns and last_ns >= start_ns
         ]
 
@@ -294,16 +295,6 @@ def _by_number(rows: NDArray[np.void]) -> NDArray[np.void]:
 
 def _nearest_time(times_ns: NDArray[np.int64], utc_ns: int) -> int:
     return int(times_ns[abs(times_ns - utc_ns).argmin()])
-
-
-def _merged_across_gaps(periods: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
-    merged: list[tuple[int, int]] = []
-    for first_ns, last_ns in sorted(periods):
-        if merged and first_ns - merged[-1][1] <= _GAP_NS:
-            first_ns, previous_last_ns = merged.pop()
-            last_ns = max(last_ns, previous_last_ns)
-        merged.append((first_ns, last_ns))
-    return merged
 
 
 def _indexed_periods(hour: Hour, start_ns: int, end_ns: int) -> Iterator[tuple[int, int]]:

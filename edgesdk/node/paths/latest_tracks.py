@@ -15,13 +15,14 @@ from edgesdk.graph.counting.placement import line_advice
 from edgesdk.graph.operators import USUAL_CONFIRM
 from edgesdk.graph.operators.count import ZoneCount
 from edgesdk.graph.operators.line_count import USUAL_MARGIN, LineCount
-from edgesdk.history.counts.logs import HOUR_US, SECOND_US, TimeSpan, spans_without, united_spans
+from edgesdk.history.counts.logs import HOUR_US, SECOND_US, TimeSpan
 from edgesdk.history.events.index import EventIndex
 from edgesdk.history.events.listing import LATEST_US, EventQuery
 from edgesdk.history.replay.configured import present_settings
 from edgesdk.history.replay.trails import StoredTrail
 from edgesdk.history.store.archive import Archive
 from edgesdk.node.paths.messages import PathPreview, PathQuery, ShownPath
+from edgesdk.support.spans import spans_without, united_spans
 from edgesdk.support.time_units import MICROSECOND, MILLISECOND
 
 if TYPE_CHECKING:
