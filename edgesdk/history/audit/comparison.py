@@ -226,7 +226,8 @@ class _Judge:
             row = AuditRow(one.line[1], one.direction, matched=len(pairs))
             for index, count_index in pairs.items():
                 (at_ms, label), (counted_ms, counted_label) = true[index], counted[count_index]
-                row.other_class += label.casefold() not in ("", counted_label.casefold())
+                if label and label.casefold() != counted_label.casefold():
+                    row.other_class += 1
                 delays_s.append((at_ms + self._window.middle_ms - counted_ms) / _SECOND_MS)
             self._add_misses(one, row, shifts_ms, pairs)
             shift_ms = round(np.median(shifts_ms or [0]))
@@ -270,8 +271,9 @@ class _Judge:
                 mistake.at_ms = crossed_ms  # where its video shows it
             if reason == NOT_ANALYSED:
                 mistake.kind, mistake.reason = "not analysed", ""
-            row.missed += mistake.kind == "missed"
-            row.not_analysed += mistake.kind != "missed"
+                row.not_analysed += 1
+            else:
+                row.missed += 1
             self.report.mistakes.append(mistake)
         row.true = row.matched + row.missed
 

@@ -189,8 +189,11 @@ class ExampleLearner:
         marked = _MarkedObject(mark, label, box, glance(image), image.shape[1], [])
         if mark.verdict == "wrong":
             correct_id = self._label_ids.get(mark.correct_label.casefold())
+            obstacle: str | None = _NO_SUCH_CLASS
+            if correct_id is not None:
+                obstacle = self._add_class_example(marked, image, correct_id)
             # If the other class cannot be learned, the wrong one can still be removed.
-            if correct_id is None or self._add_class_example(marked, image, correct_id):
+            if obstacle is not None:
                 self._add_false_object(marked)
             return
 
@@ -198,7 +201,8 @@ class ExampleLearner:
         if mark.verdict == "missing":
             if marked.is_false_by(self._earlier_false):
                 return  # an earlier update has removed it
-            if obstacle := self._add_class_example(marked, image, label_id):
+            obstacle = self._add_class_example(marked, image, label_id)
+            if obstacle is not None:
                 self.skip(obstacle, mark)
                 if obstacle != _ALREADY_FOUND:
                     self._result.count(mark, is_corrected=False)
@@ -224,8 +228,11 @@ class ExampleLearner:
 
     def _add_class_example(
         self, marked: _MarkedObject, image: NDArray[np.uint8], label_id: int
-    ) -> str:
-        """Adds the views that lack the class *label_id*. Returns the obstacle, if there is one."""
+    ) -> str | None:
+        """Adds an example of the class *label_id*, from the views in which the model misses it.
+
+        Returns None, or the reason for which there is no such example.
+        """
         decode = self._card.decode
         if not isinstance(decode, YoloX):
             return _NO_RAW_SCORES
@@ -260,7 +267,7 @@ class ExampleLearner:
             logits=logits,
         )
         self._new_classes.append((marked, example))
-        return ""
+        return None
 
     def _all_classes(self) -> list[ClassExample]:
         return [*(example for _, example in self._new_classes), *self._earlier_classes]

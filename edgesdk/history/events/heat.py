@@ -1,7 +1,12 @@
 """Measures for how long tracked objects were at each place of the frame. Pure.
 
-The frame is a grid of cells. In the histograms, a series is a class, a row a slot of the day, a bin
-a cell, and the counts are hundredths of a second.
+This *heat* is what a heat map shows. The frame is divided into 64 by 36 cells, which are numbered
+row by row. An object is in the cell that has the middle of its box's lower edge.
+
+Heat is stored as :class:`~edgesdk.history.counts.histograms.Histograms`, with one histogram for
+each class and each quarter of an hour of the UTC day. Its bins are the cells, and it counts
+hundredths of a second. So a person who stands in the third cell of the second row for 2 s, at 00:20
+UTC, adds 200 to bin 66 in row 1 of the series ``person``.
 """
 
 from __future__ import annotations

@@ -37,11 +37,17 @@ class ViewAlignment(NamedTuple):
 
 
 def simultaneous(first: TrackSteps, second: TrackSteps, offset: int) -> tuple[Array, Array]:
-    """Returns the indexes in *first* and *second* of all pairs of steps at the same time."""
+    """Returns the indexes in *first* and *second* of all pairs of steps at the same time.
+
+    With the ticks 5, 6 in *first* and 5, 5, 6 in *second*, they are 0, 0, 1 and 0, 1, 2.
+    """
+    # The ticks are in order, so each step of first matches one run of steps of second.
     starts = np.searchsorted(second.ticks, first.ticks + offset)
     counts = np.searchsorted(second.ticks, first.ticks + offset, "right") - starts
     rows = np.repeat(np.arange(len(counts)), counts)
-    return rows, np.arange(len(rows)) + (starts + counts - np.cumsum(counts))[rows]
+    earlier_pairs = np.cumsum(counts) - counts
+    places_in_run = np.arange(len(rows)) - earlier_pairs[rows]
+    return rows, starts[rows] + places_in_run
 
 
 def best_alignments(

@@ -1,5 +1,10 @@
-"""Reads the tracks that a counter gets from the history. Spans are ordered, and in UTC
-microseconds."""
+"""Reads from the history the tracked objects that a line or a zone was given, frame by frame.
+
+That sequence of frames is a *trail*. The editor draws it as paths, and tries a moved line on it. An
+audit uses it to explain why a crossing was missed.
+
+A span is a start and an end in UTC microseconds. A list of spans must be in order.
+"""
 
 from __future__ import annotations
 
