@@ -68,18 +68,29 @@ class ClockSpan(msgspec.Struct):
 
 
 class ClockRecord(msgspec.Struct):
-    """Holds what a node remembers of its clock over a restart.
+    """Holds what a node remembers of its clock over a restart. The fields' names are stored.
 
-    Attributes:
-        late: The earlier spans with a positive error.
-        other: The latest other earlier spans.
-        current: The spans whose error the next jump changes.
-        gaps: The gaps that wait, oldest first.
-        ahead_ns: How far the last reading was after the trusted time.
-        behind_ns: How far it was before that.
-        behind_for_ns: How long the readings have been before the trusted time.
-        is_anchored: Whether the first reading was compared with the stored data.
-        running_ns: How long the node has run in all.
+    It has two parts. The *spans* relate the dates of stored data to the running time, so that data
+    ages while the node runs, whatever the clock shows:
+
+    - *running_ns* is how long the node has run, in all of its runs together.
+    - *current* has the spans of this run. A jump of the clock adds to their errors.
+    - *late* has the spans of earlier runs in which the clock was slow. Their data is younger than
+      its dates, and would be deleted too early without them.
+    - *other* has the remaining spans of earlier runs. It is a list of its own, so that many
+      ordinary restarts cannot push a late span out.
+
+    The other fields compare the clock's last reading with the trusted time:
+
+    - *ahead_ns* is how far the reading was after the trusted time. The *gaps* divide it into the
+      downtimes and jumps that still wait for their day, oldest first.
+    - *behind_ns* is how far the reading was before the trusted time, and *behind_for_ns* is the
+      running time for which that has lasted. While *behind_ns* is not 0, *ahead_ns* is 0.
+    - *is_anchored* says that :meth:`RetentionClock.anchor` has had its one effect.
+
+    For example, a node that was off for three days starts with an *ahead_ns* of three days, in one
+    gap. After 24 hours of running, the gap is removed, *ahead_ns* is 0, and the earlier data has
+    become three days older.
     """
 
     late: list[ClockSpan] = []
