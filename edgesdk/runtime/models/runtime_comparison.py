@@ -23,7 +23,7 @@ from edgesdk.inference import discover
 from edgesdk.inference.backend import PROCESSOR, device_errors
 from edgesdk.inference.discovery import CPU_RUNTIMES, accelerator_files, all_declared_devices
 from edgesdk.models.card import ModelCard
-from edgesdk.runtime.models.runtime_records import PACE, WORK, RuntimeRecords
+from edgesdk.runtime.models.runtime_records import PACE, RANK, WORK, RuntimeRecords
 from edgesdk.runtime.models.workload import LARGE_RUNTIMES, weighted_work_ns
 from edgesdk.support.child import Child, ChildFailure, ChildTimeout
 
@@ -116,11 +116,11 @@ class RuntimeChooser:
         Only one is in memory at a time, so the winner is loaded again unless it was timed last. The
         last one also wins a tie.
         """
-        paces_ns = {option: self._records.timing_ns(card, option, PACE) for option in run_options}
+        ranks_ns = {option: self._rank_ns(card, option) for option in run_options}
         candidates = list(run_options)
         while candidates:
             if not self._preferred:
-                candidates.sort(key=paces_ns.__getitem__)  # those without a timing come first
+                candidates.sort(key=ranks_ns.__getitem__)  # those without a timing come first
             option = candidates[0]
             try:
                 with device_errors(option.backend.name, option.device.name):
@@ -132,18 +132,25 @@ class RuntimeChooser:
 
             # Keep the best time, so that a load spike cannot switch the next run to a runtime with
             # different results.
-            paces_ns[option] = max(1, min(loaded.pace_ns, paces_ns[option] or loaded.pace_ns))
-            best_ns = min(map(paces_ns.__getitem__, candidates))
-            if best_ns < paces_ns[option] <= _TIE_RATIO * best_ns:
-                best_ns -= 1  # so that later starts choose it too
-                paces_ns[option] = best_ns
-            self._records.note_timing(card, option, PACE, paces_ns[option])
-            is_best = self._preferred or paces_ns[option] == best_ns
+            earlier_ns = self._records.timing_ns(card, option, PACE) or loaded.pace_ns
+            self._records.note_timing(card, option, PACE, max(1, min(loaded.pace_ns, earlier_ns)))
+            ranks_ns[option] = self._rank_ns(card, option)
+
+            best_ns = min(map(ranks_ns.__getitem__, candidates))
+            if best_ns < ranks_ns[option] <= _TIE_RATIO * best_ns:
+                ranks_ns[option] = best_ns - 1  # so that later starts choose it too
+                self._records.note_timing(card, option, RANK, ranks_ns[option])
+            is_best = self._preferred or ranks_ns[option] <= best_ns
             # After a fault, the next attempt refuses the option or changes its precision.
             if is_best and not self._results.finds_fault(option.candidate(card), loaded.session):
                 return loaded
             loaded.unload()
         return None
+
+    def _rank_ns(self, card: ModelCard, option: RunOption) -> int:
+        """Returns the time by which *option* is ordered; 0 if it has not been timed."""
+        pace_ns = self._records.timing_ns(card, option, PACE)
+        return min(pace_ns, self._records.timing_ns(card, option, RANK) or pace_ns)
 
     def remember_losers(
         self, model: LoadedModel, by_device: Mapping[str, Sequence[RunOption]]

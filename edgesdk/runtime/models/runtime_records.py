@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
 # The timings of one way to run a model, as the suffixes of their keys.
 PACE = ""  # the best time per inference
+RANK = " rank"  # the winner of a tie is ordered by this time, just below its rival's pace
 WORK = " work"  # the least CPU time on one thread
 LAST_WORK = " last work"  # the CPU time that the latest adjustable session was given
 
