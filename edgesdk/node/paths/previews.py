@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import msgspec
 
@@ -38,6 +38,17 @@ _PATHS = NodeRequest[_PeerQuery, PathPreview](
 )
 
 
+class _HeldTracks(NamedTuple):
+    """Holds a camera's *tracks*, the id of their operator, and the time of the last request."""
+
+    tracks: LatestTracks
+    stream_id: str
+    requested_s: float
+
+    def is_of(self, app: str, output: str, stream_id: str) -> bool:
+        return (self.tracks.app, self.tracks.output, self.stream_id) == (app, output, stream_id)
+
+
 class PathPreviews(NodeService):
     """Holds the tracks of the cameras of *node* whose editor is open. Thread-safe.
 
@@ -51,8 +62,7 @@ class PathPreviews(NodeService):
         self._member = member
         self._saved_advice = saved_advice
         self._lock = threading.Lock()
-        # By camera, with the id of their operator and the time of the last request.
-        self._held: dict[str, tuple[LatestTracks, str, float]] = {}
+        self._held: dict[str, _HeldTracks] = {}  # by camera
         self._loop = BackgroundLoop(
             "paths", self._expire, lambda: _LINGER_S if self._held else None
         )
@@ -117,12 +127,14 @@ class PathPreviews(NodeService):
         app, output, stream_id = self._counted_stream(camera)
         assert plan is not None
         with self._lock:
-            tracks, held_id, _ = self._held.get(camera, (None, "", 0.0))
-            if tracks is None or (tracks.app, tracks.output, held_id) != (app, output, stream_id):
+            held = self._held.get(camera)
+            if held is not None and held.is_of(app, output, stream_id):
+                tracks = held.tracks
+            else:
                 tracks = LatestTracks(self._node.config, plan, camera, app, output)
-            self._held[camera] = tracks, stream_id, loop_time()
+            self._held[camera] = _HeldTracks(tracks, stream_id, loop_time())
             if len(self._held) > _MAX_CAMERAS:
-                del self._held[min(self._held, key=lambda name: self._held[name][2])]
+                del self._held[min(self._held, key=lambda name: self._held[name].requested_s)]
         self._loop.wake()
         return tracks
 
@@ -145,14 +157,14 @@ class PathPreviews(NodeService):
 
     def _on_result(self, result: FrameResult) -> None:
         held = self._held.get(result.record.camera)
-        if held is None or held[0].app != result.record.app:
+        if held is None or held.tracks.app != result.record.app:
             return
-        if counter := counters_of(result).get(held[0].output):
-            held[0].add_live(trail_frame(result, counter))
+        if counter := counters_of(result).get(held.tracks.output):
+            held.tracks.add_live(trail_frame(result, counter))
 
     def _expire(self) -> None:
         with self._lock:
             now_s = loop_time()
             self._held = {
-                name: one for name, one in self._held.items() if now_s - one[2] < _LINGER_S
+                name: one for name, one in self._held.items() if now_s - one.requested_s < _LINGER_S
             }
