@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from edgesdk.history.view_requests import HistoryRequest
     from edgesdk.runtime import Node
     from edgesdk.support.snapshot import OwnerPeriod
+    from edgesdk.support.web.views import TallyView
 
 _CLIP_PART_S = 1.0
 # Each part needs a handshake and TCP's slow start, which take long behind another's queue.
@@ -84,26 +85,12 @@ class HistoryPage:
             self._loaded = None
 
     def call(self, operation: str, body: Mapping[str, Any], node: str = "") -> Any:
-        """Answers an HTTP route, which has an untrusted *body* and cannot import the requests.
+        """Sends the request named *operation* to *node*, by default this one. Raises EdgeError.
 
-        *operation* names one of the reports below, or else a request to *node*, by default this
-        one. A shared camera is read wherever it was recorded. Raises EdgeError.
+        It is for HTTP routes, which have an untrusted *body* and cannot import the requests. A
+        shared camera is read wherever it was recorded.
         """
         from edgesdk.history.view_requests import BY_NAME, FRAME_READS, THUMBNAIL, TIMELINE
-
-        reports: dict[str, Callable[[Mapping[str, Any]], object]] = {
-            "events": self._events,
-            "counts": lambda body: self.counts(body, waits=False),
-            "counts_csv": self._counts_csv,
-            "csv": self._csv,
-            "learning": self._learning,
-            "search": self._search,
-            "tallies": self._tallies,
-            "step": lambda body: self._step(node, body),
-            "places": lambda body: self._places(node, body.get("correction")),
-        }
-        if operation in reports:
-            return reports[operation](body)
 
         request = BY_NAME[operation]
         access = self._access()
@@ -119,13 +106,13 @@ class HistoryPage:
         self._require_cluster(node)
         return self.ask(node, request, request.read_body(body))
 
-    def _step(self, node: str, body: Mapping[str, Any]) -> float | None:
+    def step(self, node: str, camera: str, from_ms: int, to_ms: int) -> float | None:
         from edgesdk.history.video.steps import step_target
 
         def locate(at_ms: float, seek: bool) -> Any:
-            return self.call("locate", {"camera": body["camera"], "at": at_ms, "seek": seek}, node)
+            return self.call("locate", {"camera": camera, "at": at_ms, "seek": seek}, node)
 
-        return step_target(locate, body["from_ms"], body["to_ms"])
+        return step_target(locate, from_ms, to_ms)
 
     def _shared(self) -> SharedRecordings:
         from edgesdk.history.shared_recordings import SharedRecordings
@@ -225,11 +212,11 @@ class HistoryPage:
 
         return msgspec.structs.asdict(ask_encoded(self._archive().root, sql))
 
-    def _csv(self, body: Mapping[str, Any]) -> Iterator[bytes]:
+    def query_csv(self, sql: str) -> Iterator[bytes]:
         from edgesdk.history.sql.query import ask_encoded
         from edgesdk.history.sql.query_csv import table_csv
 
-        result = ask_encoded(self._archive().root, body["sql"])
+        result = ask_encoded(self._archive().root, sql)
         reasons = list(result.warnings)
         if result.truncated:
             reasons.insert(
@@ -279,7 +266,7 @@ class HistoryPage:
         except EdgeError as error:
             return replace(counts, notes=[str(error), *counts.notes])
 
-    def _places(self, node: str, correction: object) -> object:
+    def places(self, node: str, correction: object = None) -> object:
         places = None if self._node is None else self._node.host.places()
         if places is None:
             raise UsageError("only edgesdk agent computes places")
@@ -328,24 +315,24 @@ class HistoryPage:
         absent = () if self._node is None else self._node.host.absent_nodes(names)
         return [one.node for one in absent if one.only_infers]
 
-    def _learning(self, body: Mapping[str, Any]) -> dict[str, Any]:
+    def learning(self) -> dict[str, Any]:
         from edgesdk.history.view_requests import LEARNING
 
         cameras, absent = self._ask_all(LEARNING, {})
         return {"node": self._access().node, "nodes": cameras, "absent": absent}
 
-    def _tallies(self, body: Mapping[str, Any]) -> object:
+    def tallies(self) -> TallyView:
         from edgesdk.config import state_directory
-        from edgesdk.history.audit.audits import answer_tallies
+        from edgesdk.history.audit.audits import NodeTallies
         from edgesdk.history.audit.tally import TallyStore
 
         config = self._config if self._node is None else self._node.config
         if config is None:
             raise UsageError("only a running node or a study keeps tallies")
         store = TallyStore(state_directory(config.node) / "tallies")
-        return answer_tallies(store, body, self.call)
+        return NodeTallies(store, self.call)
 
-    def _search(self, body: Mapping[str, Any]) -> object:
+    def search(self, body: Mapping[str, Any]) -> object:
         if self._node is None:
             raise UsageError("only a running node answers a search on this route")
         return self._node.host.search_events(body)
@@ -353,7 +340,7 @@ class HistoryPage:
     def _owner_periods(self) -> Sequence[OwnerPeriod]:
         return () if self._node is None else self._node.host.owner_periods()
 
-    def _events(self, body: Mapping[str, Any]) -> Any:
+    def events(self, body: Mapping[str, Any]) -> Any:
         from edgesdk.history.cluster_events import limits_of, merge_events
         from edgesdk.history.shared_periods import missing_periods
         from edgesdk.history.view_requests import EVENTS
@@ -412,7 +399,7 @@ class HistoryPage:
             report = with_only_app(report, query.app)
         return with_only_place(report, query.place) if query.place else report
 
-    def _counts_csv(self, body: Mapping[str, Any]) -> Iterator[bytes]:
+    def counts_csv(self, body: Mapping[str, Any]) -> Iterator[bytes]:
         from edgesdk.history.counts.report_csv import report_csv
 
         deadline_s = time.monotonic() + _CSV_PATIENCE_S

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from edgesdk.config.time_zones import zone_for_browsers
@@ -74,26 +74,32 @@ def _stored_logs(tally: CrossingTally, call: Call) -> dict[LineName, CounterLog]
     return {(app, name): combined(logs) for (app, name, kind), logs in counters if kind == "line"}
 
 
-def answer_tallies(store: TallyStore, body: Mapping[str, Any], call: Call) -> object:
-    """Runs the ``action`` in *body* on the tally with its ``id``. Raises EdgeError and OSError."""
-    action = body["action"]
-    if action == "list":
-        return _readable_tallies(store)
-    if action == "save":
-        return store.save(body["id"], converted(body["tally"], CrossingTally))
-    if action == "delete":
-        store.delete(body["id"])
-        return None
-    tally = store.read(body["id"])
-    return tally_csv(tally) if action == "csv" else audit(tally, call)
+class NodeTallies:
+    """Implements :class:`~edgesdk.support.web.views.TallyView` over *store*. An audit reads the
+    counts through *call*."""
 
+    def __init__(self, store: TallyStore, call: Call) -> None:
+        self._store = store
+        self._call = call
 
-def _readable_tallies(store: TallyStore) -> dict[str, Any]:
-    tallies = {}
-    notes = []
-    for tally_id in store.ids():
-        try:
-            tallies[tally_id] = store.read(tally_id)
-        except EdgeError as error:  # noqa: PERF203
-            notes.append(str(error))
-    return {"tallies": tallies, "notes": notes, "time_zone": zone_for_browsers()}
+    def listing(self) -> Mapping[str, Any]:
+        tallies = {}
+        notes = []
+        for tally_id in self._store.ids():
+            try:
+                tallies[tally_id] = self._store.read(tally_id)
+            except EdgeError as error:  # noqa: PERF203
+                notes.append(str(error))
+        return {"tallies": tallies, "notes": notes, "time_zone": zone_for_browsers()}
+
+    def save(self, tally_id: str, tally: object) -> CrossingTally:
+        return self._store.save(tally_id, converted(tally, CrossingTally))
+
+    def delete(self, tally_id: str) -> None:
+        self._store.delete(tally_id)
+
+    def csv(self, tally_id: str) -> Iterable[bytes]:
+        return tally_csv(self._store.read(tally_id))
+
+    def compare(self, tally_id: str) -> AuditReport:
+        return audit(self._store.read(tally_id), self._call)

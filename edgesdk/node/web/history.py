@@ -97,7 +97,7 @@ def history_routes(history: HistoryView) -> list[Route]:
     async def query_csv(request: Request) -> Response:
         """Runs a query as ``/past/query`` does, and returns its rows as CSV for spreadsheets."""
         sql = msgspec.json.decode(await posted(request), type=str)
-        return csv_download("query.csv", await run_in_threadpool(history.call, "csv", {"sql": sql}))
+        return csv_download("query.csv", await run_in_threadpool(history.query_csv, sql))
 
     @reporting
     async def export(request: Request) -> Response:
@@ -176,7 +176,7 @@ def _mark_routes(history: HistoryView) -> list[Route]:
         progress of learning, its latest report and the updates in use. ``absent`` has the nodes
         that did not answer. ``refusal`` explains why this client cannot mark or learn, or is empty.
         """
-        status = await run_in_threadpool(history.call, "learning", {})
+        status = await run_in_threadpool(history.learning)
         refusal = "" if request.scope.get(MAY_EDIT, True) else NO_RIGHT
         return json_response({**status, "refusal": refusal})
 

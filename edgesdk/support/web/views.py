@@ -2,11 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Protocol
 
 from edgesdk.support.images.preview import PeerImage, Preview, PreviewStyle
 from edgesdk.support.snapshot import NodeSnapshot
+
+
+class TallyView(Protocol):
+    """Defines the web UI's interface to a node's tallies. Methods raise EdgeError and OSError."""
+
+    def listing(self) -> Mapping[str, Any]:
+        """Returns the ``tallies`` by id, ``notes`` on unreadable ones, and the ``time_zone``."""
+
+    def save(self, tally_id: str, tally: object) -> object:
+        """Stores an untrusted *tally*, and returns it with its next revision."""
+
+    def delete(self, tally_id: str) -> None:
+        """Deletes a tally."""
+
+    def csv(self, tally_id: str) -> Iterable[bytes]:
+        """Returns a tally as the chunks of a CSV file."""
+
+    def compare(self, tally_id: str) -> object:
+        """Returns the audit of a camera's stored counts against a tally."""
 
 
 class HistoryView(Protocol):
@@ -25,6 +44,34 @@ class HistoryView(Protocol):
         """Runs an *operation* of :mod:`edgesdk.history.view_requests` on *node*, by default
         this one. Raises EdgeError."""
         ...
+
+    def events(self, body: Mapping[str, Any]) -> Any:
+        """Returns a page of the cluster's events for the untrusted filters in *body*."""
+
+    def search(self, body: Mapping[str, Any]) -> object:
+        """Returns the cluster's tracks that best match a description."""
+
+    def counts(self, body: Mapping[str, Any], *, waits: bool = True) -> object:
+        """Returns the cluster's counts. Unless it *waits*, it gives up early on a silent peer."""
+
+    def counts_csv(self, body: Mapping[str, Any]) -> Iterable[bytes]:
+        """Returns the cluster's counts as the chunks of a CSV file."""
+
+    def places(self, node: str, correction: object = None) -> object:
+        """Returns the state of the places of *node*, after applying a *correction* of one."""
+
+    def learning(self) -> Mapping[str, Any]:
+        """Returns the marks and model updates of all cameras, by node."""
+
+    def tallies(self) -> TallyView:
+        """Returns this node's tallies."""
+
+    def step(self, node: str, camera: str, from_ms: int, to_ms: int) -> float | None:
+        """Returns the time of the frame at which a player's step ends, in milliseconds since 1970;
+        None without video."""
+
+    def query_csv(self, sql: str) -> Iterable[bytes]:
+        """Returns the result of :meth:`query` as the chunks of a CSV file."""
 
     def timeline(self, start_ns: int, end_ns: int) -> Mapping[str, Any]:
         """Returns each camera's recorded periods, and its detection counts per time step."""

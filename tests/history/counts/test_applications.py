@@ -57,10 +57,10 @@ def test_a_period_says_that_a_condition_was_unknown(site, is_packed):
 
 
 def test_events_name_and_select_the_application(site):
-    page = page_of(site).call("events", {})
+    page = page_of(site).events({})
     assert page["apps"] == {"junction": ["police", "road"]}
     for app in "police", "road":  # also the track that they share
-        events = page_of(site).call("events", {"app": app, "end_us": at("06:10") * 10**6})["events"]
+        events = page_of(site).events({"app": app, "end_us": at("06:10") * 10**6})["events"]
         assert sorted((one.app, one.kind) for one in events) == [(app, "crossing"), (app, "track")]
 
 
@@ -89,4 +89,4 @@ def test_a_renamed_application_is_not_among_several(tmp_path):
     store_line(tmp_path / "door", "before", "gate", at("06:00") * SECOND)
     store_line(tmp_path / "door", "after", "gate", at("06:01") * SECOND)
     assert [one.is_among_apps for one in counters(tmp_path).values()] == [False, False]
-    assert page_of(tmp_path).call("events", {})["apps"] == {}
+    assert page_of(tmp_path).events({})["apps"] == {}

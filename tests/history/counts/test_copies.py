@@ -82,7 +82,7 @@ class CountingNode:
 
     def total(self):
         first_day = time.strftime("%Y-%m-%d", time.gmtime((START_NS - DAY) / SECOND))
-        report = HistoryPage(self.root, lambda: None).call("counts", {"from": first_day})
+        report = HistoryPage(self.root, lambda: None).counts({"from": first_day})
         totals = [(one.total.came_in or 0, one.total.went_out or 0) for one in report.counters]
         assert len(totals) <= 1
         return totals[0] if totals else (0, 0)

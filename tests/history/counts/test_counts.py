@@ -140,7 +140,7 @@ def page_of(root):
 def report_of(root, **query):
     page = page_of(root)
     query = {"from": DAY, "to": DAY} | query
-    return wait_for(lambda: (report := page.call("counts", query)).complete and report)
+    return wait_for(lambda: (report := page.counts(query)).complete and report)
 
 
 def hours(counter, first=3, end=10):
@@ -300,7 +300,7 @@ def test_each_period_is_compared_with_the_week_before(tmp_path):
 
 def test_the_csv_has_rows_of_zero_and_no_formula(tmp_path):
     store_morning(tmp_path)
-    chunks = page_of(tmp_path).call("counts_csv", {"from": DAY, "to": DAY, "name": "gate"})
+    chunks = page_of(tmp_path).counts_csv({"from": DAY, "to": DAY, "name": "gate"})
     header, *rows = csv.reader(b"".join(chunks).decode("utf-8-sig").splitlines())
     assert header == ["start", "end", "camera", "name", "class", "in", "out", "status"]
     assert len(rows) == 24 * 2
@@ -337,10 +337,10 @@ def test_a_long_report_reads_its_days_in_a_subprocess(tmp_path, monkeypatch):
 def test_unread_days_are_pending_and_never_zero(tmp_path, monkeypatch):
     store_morning(tmp_path)
     page = page_of(tmp_path)
-    page.call("counts", {"from": DAY, "to": DAY})
+    page.counts({"from": DAY, "to": DAY})
     store(tmp_path / "door", at("09:00"), at("09:10"))
     monkeypatch.setattr(operations, "_COUNTING_S", -1)
-    report = page.call("counts", {"from": DAY, "to": DAY})
+    report = page.counts({"from": DAY, "to": DAY})
     assert not report.complete
     assert hours(report.counters[0], 6, 7) == [(None, None, "pending")]
 
@@ -387,4 +387,4 @@ def test_today_is_compared_up_to_the_same_time():
 )
 def test_an_invalid_period_is_refused(tmp_path, query):
     with pytest.raises(UsageError):
-        page_of(tmp_path).call("counts", query)
+        page_of(tmp_path).counts(query)

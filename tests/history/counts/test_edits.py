@@ -74,7 +74,7 @@ class MockNode:
         return answers, {}
 
     def report(self):
-        return self.page.call("counts", {"from": FIRST_DAY})
+        return self.page.counts({"from": FIRST_DAY})
 
 
 class EditedSite:

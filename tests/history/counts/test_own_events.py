@@ -65,7 +65,7 @@ def test_counts_and_events_have_them(road, form, monkeypatch):
     assert found["gate"].periods[26].attributes == {"car": {"colour": {"red": (1, 0), "": (0, 0)}}}
 
     def events(**filters):
-        return page_of(road).call("events", filters)["events"]
+        return page_of(road).events(filters)["events"]
 
     (call,) = events(output="near_miss", label="Close Call")
     assert (call.kind, call.fields, call.attributes) == ("event", FIELDS, {"colour": "red"})

@@ -132,7 +132,7 @@ def test_counts_and_events_have_the_same_values(road, form, monkeypatch):
     assert second.origins == {"car": {"<west>": (2, 0), "": (0, 0)}}
 
     def events(**filters):
-        page = page_of(road).call("events", filters)
+        page = page_of(road).events(filters)
         return [event.stays or (event.origin, event.speed) for event in page["events"]]
 
     assert events(faster_than="50 km/h") == [("<west>", 20.0), ("<west>", 15.0)]
@@ -159,7 +159,7 @@ def test_sql_has_the_same_values(road, is_packed):
 def test_a_limit_that_is_no_speed_or_duration_is_refused(road):
     for key, text in (("faster_than", "fast"), ("faster_than", "-3"), ("longer_than", "2 km")):
         with pytest.raises(UsageError, match=f"{key.replace('_', ' ')} '{text}': expected a"):
-            page_of(road).call("events", {key: text})
+            page_of(road).events({key: text})
 
 
 def test_the_command_and_its_csv_use_the_chosen_unit(road, tmp_path_factory):

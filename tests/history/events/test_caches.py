@@ -153,7 +153,7 @@ def test_a_command_renews_only_the_caches_of_its_user(tmp_path, monkeypatch, cac
 
     period = dict.fromkeys(("from", "to"), Path(day).name)
     for _ in range(2):  # renewing an hour's cache outdates the day's
-        HistoryPage(tmp_path, lambda: None).call("counts", period)
+        HistoryPage(tmp_path, lambda: None).counts(period)
     assert bool(cache.read_cache(files)) == days.is_day_cached(day) == (caches == "own")
 
 
@@ -196,7 +196,7 @@ def test_a_day_is_dropped_from_memory_once_it_has_a_cache(tmp_path, monkeypatch)
     period = dict.fromkeys(("from", "to"), Path(files.folder).parent.name)
     with monkeypatch.context() as patch:
         patch.setattr("edgesdk.history.counts.node_counts.save_day", lambda *_: False)
-        page.call("counts", period)
+        page.counts(period)
     day = str(save_day(files).parent)
 
     def is_remembered():
@@ -204,7 +204,7 @@ def test_a_day_is_dropped_from_memory_once_it_has_a_cache(tmp_path, monkeypatch)
         return any(reader._unsaved.get(day) for reader in readers)
 
     assert is_remembered()
-    page.call("counts", period)
+    page.counts(period)
     assert not is_remembered()
 
 

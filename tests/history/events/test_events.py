@@ -26,7 +26,7 @@ def events(root: Path | HistoryPage, **query: Any) -> list[tuple[Any, ...]]:
     page = root if isinstance(root, HistoryPage) else HistoryPage(root, lambda: None)
     return [
         (one.label, one.track, *((us * 1000 - TOP) // SECOND for us in (one.start_us, one.end_us)))
-        for one in reversed(page.call("events", query)["events"])
+        for one in reversed(page.events(query)["events"])
     ]
 
 
@@ -89,7 +89,7 @@ def test_crossings_have_class_and_direction_and_shared_tracks_one_row(
     store_tracks(tmp_path / "door", frames, app="second")
     if packed:
         pack(tmp_path)
-    found = HistoryPage(tmp_path, lambda: None).call("events", {})["events"]
+    found = HistoryPage(tmp_path, lambda: None).events({})["events"]
     assert sorted((one.kind, one.label, one.track, one.direction) for one in found) == [
         ("crossing", "person", 1, "in"),
         ("crossing", "person", 1, "out"),
@@ -119,7 +119,7 @@ def test_events_and_sql_list_the_recorded_crossings(
         pack(tmp_path)
 
     has_earlier = earlier_release_at is not None
-    listed = HistoryPage(tmp_path, lambda: None).call("events", {"kind": "crossing"})["events"]
+    listed = HistoryPage(tmp_path, lambda: None).events({"kind": "crossing"})["events"]
     listed = sorted((event.track, event.label, event.direction) for event in listed)
     assert listed == expected + [(7, "", "in")] * has_earlier
     sql = "SELECT track_id, label, direction FROM crossings WHERE line = 'gate''s' ORDER BY 1"
@@ -131,7 +131,7 @@ def test_a_crossing_keeps_its_class_and_box_if_its_frame_has_another_class(tmp_p
     line = {"type": "line_count", "in": 1, "out": 0, "crossed": [1], "crossings": crossings}
     frames = [(TOP, {1: "person"}), (TOP + SECOND, {1: "dog"})]
     store_tracks(tmp_path / "door", frames, extra={TOP + SECOND: {"gate": line}})
-    (crossing,) = HistoryPage(tmp_path, lambda: None).call("events", {"kind": "crossing"})["events"]
+    (crossing,) = HistoryPage(tmp_path, lambda: None).events({"kind": "crossing"})["events"]
     assert crossing.label == "person"
     assert crossing.box is not None
 
@@ -146,7 +146,7 @@ def test_pages_list_each_event_once_also_if_the_search_runs_out_of_time(
             tracks = {10 * hour + track: "person" for track in range(3)}
             store_tracks(tmp_path / camera, seen(TOP + hour * HOUR, 1, tracks))
     page, found, query = HistoryPage(tmp_path, lambda: None), [], {"limit": 4}
-    while (answer := page.call("events", query))["next"]:
+    while (answer := page.events(query))["next"]:
         found += answer["events"]
         query = {"limit": 4, "before": answer["next"].split(":", 1)}
     positions = [one.position for one in found + answer["events"]]
@@ -201,7 +201,7 @@ def test_a_damaged_file_is_named_and_the_other_events_are_listed(tmp_path: Path)
     lines.write_bytes(b'\0\xff{"torn\n' + lines.read_bytes() + b'{"app": "peo')
     lines.with_name("other.0123abcd.parquet").write_bytes(b"PAR1 damaged")
     refresh_hour(str(lines.parent))
-    answer = HistoryPage(tmp_path, lambda: None).call("events", {})
+    answer = HistoryPage(tmp_path, lambda: None).events({})
     assert [(e.label, e.video) for e in answer["events"]] == [
         ("car", "none"),
         ("person", "recorded"),

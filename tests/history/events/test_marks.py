@@ -26,7 +26,7 @@ def history(tmp_path):
 
 
 def listed(history):
-    return msgspec.to_builtins(history.call("events", {})["events"])
+    return msgspec.to_builtins(history.events({})["events"])
 
 
 def stored(root):

@@ -47,7 +47,7 @@ def test_a_place_selects_its_cameras(tmp_path):
     page = HistoryPage(tmp_path, lambda: None, config=config)
     page._peers = SimpleNamespace(ask_all=lambda *_, waits: ({"no history": {}}, {}))
 
-    (event,) = page.call("events", {"place": "Yard"})["events"]
+    (event,) = page.events({"place": "Yard"})["events"]
     assert (event.camera, event.place) == ("gate", "Yard")
 
 

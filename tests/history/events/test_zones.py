@@ -28,7 +28,7 @@ ALL = [(0.0, 0.0), (1.0, 0.0), (1.0, 1.0), (0.0, 1.0)]
 
 
 def listed(root: Path, **query: Any) -> list[tuple[str, int, list[str]]]:
-    events = HistoryPage(root, lambda: None).call("events", query)["events"]
+    events = HistoryPage(root, lambda: None).events(query)["events"]
     return sorted((event.label, event.track, event.zones) for event in events)
 
 

@@ -67,7 +67,7 @@ def test_a_step_into_a_gap_ends_on_its_other_side(history, tmp_path, gap_ms):
 
     def step(from_ms, distance_ms):
         span = {"from_ms": from_ms, "to_ms": from_ms + distance_ms}
-        return history.call("step", {"camera": "door", **span})
+        return history.step("", "door", **span)
 
     for distance_ms in (1000, 10_000):
         assert step(before_ms, distance_ms) == after_ms

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from starlette.concurrency import run_in_threadpool
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
@@ -112,12 +113,11 @@ def clip_routes(history: HistoryView) -> list[Route]:
         milliseconds since the Unix epoch, or null if there is no video. A step into a gap ends on
         its other side. ``node=`` names a peer.
         """
-        span = {"from_ms": time_ms(request, "from"), "to_ms": time_ms(request, "to")}
-        if None in span.values():
+        from_ms, to_ms = time_ms(request, "from"), time_ms(request, "to")
+        if from_ms is None or to_ms is None:
             return PlainTextResponse("expected from= and to= in milliseconds\n", 400)
-        return json_response(
-            await ask_node(history, request, "step", **request.path_params, **span)
-        )
+        node, camera = request.query_params.get("node", ""), request.path_params["camera"]
+        return json_response(await run_in_threadpool(history.step, node, camera, from_ms, to_ms))
 
     return [
         Route("/past/clips", cut, methods=["POST"]),

@@ -41,7 +41,7 @@ def count_routes(history: HistoryView) -> list[Route]:
         counters. Until ``complete`` is true, some periods are ``pending``: ask again. ``place=``
         selects one of the ``places``.
         """
-        return json_response(await run_in_threadpool(history.call, "counts", _query(request)))
+        return json_response(await run_in_threadpool(history.counts, _query(request), waits=False))
 
     @reporting
     async def counts_csv(request: Request) -> Response:
@@ -49,7 +49,7 @@ def count_routes(history: HistoryView) -> list[Route]:
         ``to=``, ``step=``, ``camera=``, ``app=`` and ``name=``. It waits up to a minute for pending
         periods. With ``place=``, it has that place's visitors, peak and occupancy instead.
         """
-        chunks = await run_in_threadpool(history.call, "counts_csv", _query(request))
+        chunks = await run_in_threadpool(history.counts_csv, _query(request))
         return csv_download("counts.csv", chunks)
 
     @reporting
@@ -75,7 +75,8 @@ def count_routes(history: HistoryView) -> list[Route]:
     @reporting
     async def places(request: Request) -> Response:
         """Returns the estimated occupancy now of each place of this node, or of ``node=``."""
-        return json_response(await ask_node(history, request, "places"))
+        node = request.query_params.get("node", "")
+        return json_response(await run_in_threadpool(history.places, node))
 
     @reporting
     async def correct(request: Request) -> Response:
@@ -85,7 +86,8 @@ def count_routes(history: HistoryView) -> list[Route]:
         """
         require_editor(request)
         body = msgspec.json.decode(await posted(request), type=dict[str, Any])
-        statuses = await ask_node(history, request, "places", correction=body)
+        node = request.query_params.get("node", "")
+        statuses = await run_in_threadpool(history.places, node, body)
         log.info("place %s: set to %s by %s", body["place"], body["occupancy"], account_of(request))
         return json_response(statuses)
 

@@ -59,7 +59,7 @@ def event_routes(history: HistoryView) -> list[Route]:
         identity. ``faster_than=`` takes a speed such as ``50km/h``, and ``longer_than=`` a stay
         such as ``2m``. An event's ``speed`` is in metres per second, and its ``stays`` in seconds.
         """
-        return json_response(await run_in_threadpool(history.call, "events", _query(request)))
+        return json_response(await run_in_threadpool(history.events, _query(request)))
 
     @reporting
     async def search(request: Request) -> Response:
@@ -70,7 +70,7 @@ def event_routes(history: HistoryView) -> list[Route]:
         that did not answer. The status is 503 if no node that answers has the search model.
         """
         query = {"text": request.query_params.get("q", ""), "filters": _query(request)}
-        return json_response(await run_in_threadpool(history.call, "search", query))
+        return json_response(await run_in_threadpool(history.search, query))
 
     @reporting
     async def events_csv(request: Request) -> Response:
@@ -81,7 +81,7 @@ def event_routes(history: HistoryView) -> list[Route]:
         is incomplete, its last rows say why.
         """
         query = {**_query(request), "limit": _CSV_PAGE_ROWS}
-        first_page = await run_in_threadpool(history.call, "events", query)
+        first_page = await run_in_threadpool(history.events, query)
         columns = _own_columns(first_page["events"])
         time_zone = _time_zone(request.query_params.get("tz", ""))
         rows = _rows(history, query, first_page, time_zone, columns)
@@ -168,7 +168,7 @@ def _rows(
         if before == query.get("before"):
             raise UsageError("a node repeats its page of events")
         query = {**query, "before": before}
-        page = history.call("events", query)
+        page = history.events(query)
     yield from ((f"Incomplete: {note}",) for note in notes)
 
 

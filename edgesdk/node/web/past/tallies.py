@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
+from typing import TypeVar
 
 import msgspec
 from starlette.concurrency import run_in_threadpool
@@ -12,23 +13,23 @@ from starlette.routing import Route
 
 from edgesdk.node.web.past.requests import csv_download, posted, reporting, require_editor
 from edgesdk.node.web.routing import json_response
-from edgesdk.support.web.views import HistoryView
+from edgesdk.support.web.views import HistoryView, TallyView
 
 _TALLY_BYTES = 2 << 20
+_Result = TypeVar("_Result")
 
 
 def tally_routes(history: HistoryView) -> list[Route]:
     """Returns the routes under ``/tallies``."""
 
-    async def run(request: Request, action: str, **body: object) -> Any:
-        body |= {"action": action, "id": request.path_params.get("tally", "")}
-        return await run_in_threadpool(history.call, "tallies", body)
+    async def run(action: Callable[[TallyView], _Result]) -> _Result:
+        return await run_in_threadpool(lambda: action(history.tallies()))
 
     @reporting
     async def tallies(request: Request) -> Response:
         """Returns the ``tallies`` that this node keeps, by id, and its ``time_zone``. ``notes``
         names unreadable ones."""
-        return json_response(await run(request, "list"))
+        return json_response(await run(lambda tallies: tallies.listing()))
 
     @reporting
     async def save(request: Request) -> Response:
@@ -38,24 +39,24 @@ def tally_routes(history: HistoryView) -> list[Route]:
         """
         require_editor(request)
         tally = msgspec.json.decode(await posted(request, _TALLY_BYTES))
-        return json_response(await run(request, "save", tally=tally))
+        return json_response(await run(lambda tallies: tallies.save(_id_of(request), tally)))
 
     @reporting
     async def delete(request: Request) -> Response:
         """Deletes a tally. The status is 403 without the right to edit, or from another origin."""
         require_editor(request)
-        return json_response(await run(request, "delete"))
+        return json_response(await run(lambda tallies: tallies.delete(_id_of(request))))
 
     @reporting
     async def download(request: Request) -> Response:
         """Returns a tally as CSV, which ``edgesdk counts --compare`` reads."""
-        return csv_download("tally.csv", await run(request, "csv"))
+        return csv_download("tally.csv", await run(lambda tallies: tallies.csv(_id_of(request))))
 
     @reporting
     async def comparison(request: Request) -> Response:
         """Compares a tally with the stored counts of its camera. The JSON body is ignored."""
         await posted(request)
-        return json_response(await run(request, "compare"))
+        return json_response(await run(lambda tallies: tallies.compare(_id_of(request))))
 
     return [
         Route("/tallies", tallies),
@@ -64,3 +65,7 @@ def tally_routes(history: HistoryView) -> list[Route]:
         Route("/tallies/{tally}", delete, methods=["DELETE"]),
         Route("/tallies/{tally}/comparison", comparison, methods=["POST"]),
     ]
+
+
+def _id_of(request: Request) -> str:
+    return str(request.path_params["tally"])
