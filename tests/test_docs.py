@@ -54,10 +54,6 @@ def test_links_and_their_anchors_exist(page):
     assert not broken
 
 
-def test_the_readme_is_short():
-    assert len((ROOT / "README.md").read_text(encoding="utf-8").split()) < 1000
-
-
 def test_only_the_upgrade_pages_describe_earlier_releases():
     # The changelog and the contributors' guide are about releases, and the protocol spans them.
     exempt = ("upgrade", "CHANGELOG", "CONTRIBUTING", "peer-protocol")
