@@ -45,8 +45,6 @@ nav:
       - nvrs/detector-pool.md
       - nvrs/frigate.md
       - nvrs/blue-iris.md
-      - nvrs/agent-dvr.md
-      - nvrs/viseron.md
       - nvrs/home-assistant.md
   - Applications:
       - applications/tutorial.md
@@ -94,7 +92,6 @@ nav:
           - operation/test-a-device.md
           - operation/inference-tuning.md
           - operation/hardware-decoding.md
-          - operation/emulated-accelerators.md
       - operation/camera-queries.md
       - operation/isolation.md
       - operation/systemd-and-containers.md
