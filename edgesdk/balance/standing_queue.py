@@ -12,6 +12,7 @@ from edgesdk.balance.membership_peers import PeerRecord
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
 _TARGET_NS = 140 * MILLISECOND
+# A burst drains within this time, so only a standing queue lasts longer.
 _INTERVAL_NS = 750 * MILLISECOND
 _LONG_QUEUE_NS = SECOND
 """Draining begins once a result would take this long, or half of its deadline. Irregular frames

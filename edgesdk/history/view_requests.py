@@ -31,6 +31,7 @@ from edgesdk.support.node_requests import Body, NodeRequest, Reply
 
 VERB = "history.view"
 _TIMEOUT_S = 30.0
+_PAGE_TIMEOUT_S = 6.0  # then a page shows the other nodes' answers, and names the silent one
 
 
 class NodeEvents(msgspec.Struct):
@@ -96,9 +97,11 @@ def _frame_request(
 
 
 # Every member of the cluster may ask for these.
-EVENTS = HistoryRequest("events", EventQuery, NodeEvents, timeout_s=6.0)
+EVENTS = HistoryRequest("events", EventQuery, NodeEvents, timeout_s=_PAGE_TIMEOUT_S)
 COUNTS = HistoryRequest("counts", CountRequest, NodeCounts, timeout_s=10.0)
-LEARNING = HistoryRequest("learning", dict[str, Any], list[CameraLearning], timeout_s=6.0)
+LEARNING = HistoryRequest(
+    "learning", dict[str, Any], list[CameraLearning], timeout_s=_PAGE_TIMEOUT_S
+)
 TIMELINE = HistoryRequest("timeline", OperationBody, NodeTimeline, timeout_s=8.0)
 SUMMARIES = (EVENTS, COUNTS, LEARNING, TIMELINE)
 

@@ -34,7 +34,7 @@ UPLOADED_FOLDER = "programs"
 
 CHUNK_BYTES = 512 << 10
 MAX_ZIP_BYTES = 64 << 20
-_MAX_PROGRAMS = 64
+_MAX_PROGRAMS = 64  # the latest uploads that are kept besides those in use
 _FORMAT = 1
 _PREFIX = "program/"
 _BAD_ZIP = (zipfile.BadZipFile, zlib.error, RuntimeError, EOFError, ValueError)

@@ -45,7 +45,7 @@ DEFAULT_CODEC = f"jpeg-{FULL_QUALITY}"
 MIN_FULL_COLOUR_QUALITY = 90
 """Below this JPEG quality, every image is sent as 4:2:0."""
 
-_MAX_RAW_IMAGE_BYTES = 32 << 10
+_MAX_RAW_IMAGE_BYTES = 32 << 10  # JPEG would save little on a smaller image, such as a crop
 MAX_DECODED_BYTES = 64 << 20
 
 # Reusable buffers for decoded images: enough for two groups of four detector inputs.

@@ -19,7 +19,7 @@ _LOSSES = ("began beyond", "ended before", "not confirmed")
 # shorter side, or of its longer one at the frame's edge, where an object is detected only once most
 # of it is in view.
 _MAX_GAP = 1.5
-_MIN_LOST = 4
+_MIN_LOST = 4  # fewer tracks that are lost at a line may be chance, and give no advice
 _MIN_LOST_SHARE = 0.3  # of the tracks that reach the line
 # One direction alone is at fault if it loses most of its tracks. Against one-way traffic, a few
 # stray tracks would do that, so the losses must also be this share of all tracks.

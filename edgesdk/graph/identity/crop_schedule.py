@@ -12,7 +12,7 @@ from typing import NamedTuple, Protocol
 
 from edgesdk.support.time_units import SECOND
 
-_MAX_TOKENS = 5.0
+_MAX_TOKENS = 5.0  # the frames that a camera saves up for a burst of arrivals
 _CROP_LIMIT_NS = 30 * SECOND
 
 

@@ -21,7 +21,7 @@ MAX_REGIONS = 33
 # Detectors tolerate this much downscaling, and larger tiles need fewer inferences.
 _TILE_SCALE = 1.5
 _MIN_TILE_SIDE = 640
-_TILE_OVERLAP = 0.2
+_TILE_OVERLAP = 0.2  # so that a small object on the border of a tile is whole in its neighbour
 _TILE_GROWTH = 1.05  # per attempt, while a grid has too many tiles
 # A frame that exceeds one tile by no more than this factor gains too little from being split.
 _MAX_UNSPLIT_RATIO = 1.25

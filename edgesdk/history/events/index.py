@@ -75,6 +75,7 @@ _BATCH_FILES = 128
 # In memory. A busy hour's overview takes 3 KB, its header 28 KB, and its encoded cache 80 KB.
 _MAX_OVERVIEWS = 10_000
 _MAX_HEADERS = 4 * _BATCH_FILES
+# Of rebuilt caches, which stay in memory if the history is read-only.
 _MAX_UNSAVED_BYTES = 16 << 20
 
 _Hours = Mapping[int, list[str]]

@@ -27,7 +27,8 @@ _UNMOVED_OVERLAP = 0.8  # IoU; a parked car must not decide the verdict alone
 # A device without a trace of any object is blind after this many, or this many in one image.
 _BLIND_OBJECTS = 8
 _BLIND_OBJECTS_IN_IMAGE = 3
-_MAX_INVENTED_PER_OBJECT = 3
+_MAX_INVENTED_PER_OBJECT = 3  # with more false objects per real one, a device is wrong
+# A device that finds no more of the CPU's objects is wrong, and not merely lossy.
 _NEARLY_BLIND_SHARE = 0.15
 MIN_SHARE = 0.7
 

@@ -16,7 +16,7 @@ _GRACE_S = 120.0
 # microseconds has a frame sampled more seldom than that.
 _CREDIT_S = 20.0
 _CREDIT_PERIODS = 3
-_GRACE_PERIODS = 2
+_GRACE_PERIODS = 2  # sampling periods of further grace, for an application that samples rarely
 _DOUBT_S = 180.0  # the grace period, and the time until a first write has failed
 _PROVING_FRAMES = 2  # a sampler that is stuck has still taken its first frame
 

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_RETRY_S = 20.0
+_RETRY_S = 20.0  # an edit that cannot run yet, as when its model is missing, may run later
 _BUILD_POLL_S = 0.2
 _SUBJECT = "shared cameras"
 _NOT_APPLIED = "the latest edit of the shared cameras is not applied here"

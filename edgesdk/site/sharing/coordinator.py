@@ -30,7 +30,7 @@ LEASE_NS = EXPIRY_NS - ANNOUNCE_NS
 
 _STALL_NS = 3500 * MILLISECOND
 _MIN_LISTEN_NS = SECOND  # claims that were queued during a stall may be outdated
-_MAX_LISTEN_NS = 3 * SECOND
+_MAX_LISTEN_NS = 3 * SECOND  # a silent peer delays the opening of a camera by no more than this
 _SPREAD_NS = 10 * SECOND
 _REST_NS = 300 * SECOND  # after a move or a failed one, a camera is not spread for this long
 # For this long, a node accepts cameras only from the peer (the "giver") whose offer it took last.

@@ -16,7 +16,7 @@ MAX_POINTS = 100
 
 _MIN_THICKNESS = 0.002  # of the points' spread across their main direction, over that along it
 _MIN_SINGULAR_VALUE = 0.01  # of the greatest; three points in a row leave a smaller one
-_MIN_EXTENT_M = 0.2
+_MIN_EXTENT_M = 0.2  # outside these limits, the points are probably not in metres
 _MAX_EXTENT_M = 2000.0
 # A misfit spoils speeds above both of these. Far away, a careful click is off by many centimetres.
 _MAX_MISFIT = 0.015  # of the extent

@@ -21,7 +21,7 @@ SPEED_LEVELS = tuple(0.0125 * 2 ** (level / 2) for level in range(5))
 A faster view has no level: over bricks or a fence, its speed would be taken for a lower one.
 """
 
-_OUTRUNNING_RATIO = 3.0
+_OUTRUNNING_RATIO = 3.0  # a track that is this many times as fast as the view moves by itself
 _MIN_SIGHTINGS = 3
 # A path of this duration is judged. In a much shorter one, jitter would pass for speed.
 _PATH_NS = 800 * MILLISECOND
