@@ -348,9 +348,7 @@ Decode = (
 
 
 class Golden(_Table, frozen=True):
-    """Names the input (.npy or an image) and the expected outputs that ``models
-    verify`` compares.
-    """
+    """Names the input, a .npy file, and the expected outputs that ``models verify`` compares."""
 
     outputs: Text
     input: Text | None = None

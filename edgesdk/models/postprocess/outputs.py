@@ -116,8 +116,8 @@ def real_values(array: NDArray[Any], quantisation: Quantisation | None) -> NDArr
 def not_finite(model: str) -> InferFailed:
     """Returns the error for NaN or infinity in place of a result. Its detail is ``NOT_FINITE``."""
     return InferFailed(
-        f"{model}: {NOT_FINITE} (NaN or infinity); set golden.input in its card to an image from "
-        f"this camera, and run: edgesdk models verify {model}",
+        f"{model}: {NOT_FINITE} (NaN or infinity); save a frame of this camera as a .npy file, "
+        f"name it as golden.input in the model's card, and run: edgesdk models verify {model}",
         detail=NOT_FINITE,
     )
 
