@@ -149,6 +149,7 @@ def away(seconds):
     return [None] * round(seconds * FPS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("interruption", INTERRUPTIONS)
 def test_each_entry_gets_one_stay_with_its_true_length_or_none(make_scene, interruption, seed):
