@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 import msgspec
 
@@ -44,8 +44,9 @@ COUNTED_TABLES = {
 
 _ATTRIBUTES = {"attributes": JSON}
 _CROSSINGS = {"crossings": ListType(StructType(CROSSING.fields | _ATTRIBUTES))}
-_LINES = {
-    kind: StructType(BUILT_IN[kind].fields | _CROSSINGS, kind) for kind in kinds_counting("line")
+_PLAIN_LINES = {kind: BUILT_IN[kind] for kind in kinds_counting("line")}
+_LINES_WITH_ATTRIBUTES = {
+    kind: StructType(line.fields | _CROSSINGS, kind) for kind, line in _PLAIN_LINES.items()
 }
 _SETTLED = [{"tracks": ["BIGINT"], "seconds": "DOUBLE", **_ATTRIBUTES}]
 
@@ -57,14 +58,26 @@ def counted_selects(name: str, app: str, table: str, outputs: OutputTypes, sql: 
     if name == "events":
         return list(_events(app, table, outputs))
 
-    lines = _line_values(outputs)
+    # Converting a line's items costs more than reading them, so only those with attributes are.
+    plain = _declared_lines(outputs, _PLAIN_LINES)
+    others = _declared_lines(outputs, _LINES_WITH_ATTRIBUTES)
+    structure = {"crossed": ["BIGINT"], "crossings": [CROSSING.fields | _ATTRIBUTES]}
+    for line, output in outputs.items():
+        if line in plain:
+            del others[line]
+        elif line not in others and _has_field(output, "crossed"):
+            others[line] = f"({_transformed(_column(outputs, line), structure)})"
+
     parts = []
-    for line in list(lines):
-        # A query for one line reads only its columns. All other lines share one scan.
-        if sql_text(line) in sql or _has_field(outputs[line], "settled"):
-            select = _crossings(app, table, {line: lines.pop(line)})
-            parts.append(_with_settled(select, "[track_id]", table, outputs, line))
-    return [*parts, _crossings(app, table, lines)] if lines else parts
+    for lines, attributes in (plain, "NULL::JSON"), (others, "item.attributes"):
+        for line in list(lines):
+            # A query for one line reads only its columns. The other lines share a scan.
+            if sql_text(line) in sql or _has_field(outputs[line], "settled"):
+                select = _crossings(app, table, {line: lines.pop(line)}, attributes)
+                parts.append(_with_settled(select, "[track_id]", table, outputs, line))
+        if lines:
+            parts.append(_crossings(app, table, lines, attributes))
+    return parts
 
 
 def _has_field(output: ColumnType, field: str) -> bool:
@@ -80,23 +93,20 @@ def _column(outputs: OutputTypes, name: str) -> str:
     return f"results.{sql_name(column_names(outputs)[name])}"
 
 
-def _line_values(outputs: OutputTypes) -> dict[str, str]:
-    """Returns the SQL for a struct with ``crossed`` and ``crossings``, by each line's name."""
-    structure = {"crossed": ["BIGINT"], "crossings": [CROSSING.fields | _ATTRIBUTES]}
+def _declared_lines(outputs: OutputTypes, types: Mapping[str, StructType]) -> dict[str, str]:
+    """Returns the SQL for each line that fits one of the *types*, as a struct of that type."""
     values = {}
     for name, column in column_names(outputs).items():
         output = outputs[name]
-        value = f"results.{sql_name(column)}"
-        declared = _LINES.get(getattr(output, "kind", ""))
+        declared = types.get(getattr(output, "kind", ""))
         if declared and extended_type(output, declared) == declared:  # it may lack newer fields
-            values[name] = f"({converted(value, output, declared)})"
-        elif _has_field(output, "crossed"):
-            values[name] = f"({_transformed(value, structure)})"
+            values[name] = f"({converted(f'results.{sql_name(column)}', output, declared)})"
     return values
 
 
-def _crossings(app: str, table: str, lines: dict[str, str]) -> str:
-    """Returns the SELECT of the crossings of *lines*, as :func:`_line_values` has them."""
+def _crossings(app: str, table: str, lines: dict[str, str], attributes: str) -> str:
+    """Returns the SELECT of the crossings of *lines*, which has the SQL for a struct with
+    ``crossed`` and ``crossings`` by each name. *attributes* is the SQL for those of an ``item``."""
     counts = ", ".join(f"len({value}.crossed)" for value in lines.values())
     entries = ", ".join(
         f"{{'name': {sql_text(name)}, 'ids': {value}.crossed, 'items': {value}.crossings}}"
@@ -110,7 +120,7 @@ def _crossings(app: str, table: str, lines: dict[str, str]) -> str:
     names = union_all([f"SELECT {sql_text(name)} AS name" for name in lines])
     return (
         f"SELECT time, camera, {sql_text(app)}, names.name, track_id, item.label, item.direction, "
-        "item.origin, item.speed, item.attributes "
+        f"item.origin, item.speed, {attributes} AS attributes "
         "FROM (SELECT time, camera, line.name, unnest(line.ids) AS track_id, "
         f"unnest(line.items) AS item FROM ({by_line})) JOIN ({names}) names USING (name)"
     )
