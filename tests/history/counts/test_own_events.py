@@ -1,5 +1,6 @@
 """Own events and attributes in counts, events and SQL, from the results of a real pipeline."""
 
+import copy
 import csv
 
 import pytest
@@ -96,6 +97,27 @@ def test_sql_has_them(road, is_packed):
     for table in "crossings", "stays":
         colours = rows(f"SELECT attributes->>'colour' FROM {table} ORDER BY ALL")
         assert colours == [("blue",), ("red",)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_packed", [False, True])
+def test_sql_has_lines_with_and_without_attributes(results, tmp_path, is_packed):
+    both = copy.deepcopy(results)
+    for result in both:
+        gate = result["outputs"]["gate"]
+        plain = {key: gate[key] for key in ("type", "in", "out", "crossed")}
+        plain["crossings"] = [
+            {key: crossing[key] for key in ("track_id", "label", "direction")}
+            for crossing in gate["crossings"]
+        ]
+        result["outputs"]["plain"] = plain
+    store_results(tmp_path / "road", both, at("06:50") * SECOND)
+    if is_packed:
+        pack(tmp_path)
+
+    sql = "SELECT line, attributes->>'colour' FROM crossings ORDER BY ALL"
+    rows = list(map(tuple, ResultTables(tmp_path).query(sql).rows))
+    assert rows == [("gate", "blue"), ("gate", "red"), ("plain", None), ("plain", None)]
 
 
 def test_the_command_and_its_csv_have_them(road):
