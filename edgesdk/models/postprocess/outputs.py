@@ -116,8 +116,9 @@ def real_values(array: NDArray[Any], quantisation: Quantisation | None) -> NDArr
 def not_finite(model: str) -> InferFailed:
     """Returns the error for NaN or infinity in place of a result. Its detail is ``NOT_FINITE``."""
     return InferFailed(
-        f"{model}: {NOT_FINITE} (NaN or infinity); save a frame of this camera as a .npy file, "
-        f"name it as golden.input in the model's card, and run: edgesdk models verify {model}",
+        f"{model}: {NOT_FINITE} (NaN or infinity); save a frame of this camera as scene.npy "
+        'beside the card, add golden = { input = "scene.npy", outputs = "scene.json" } to the '
+        f"card, and run: edgesdk models verify {model} --record",
         detail=NOT_FINITE,
     )
 
