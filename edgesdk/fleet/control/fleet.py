@@ -315,7 +315,10 @@ class FleetController:
             if host is None or host.state != "leaving":
                 continue
             streams = self.state.streams_placed_on(machine_id)
-            self.drainer.begin(host, machine.assigned or ())
+            running: Sequence[int] | None = machine.assigned
+            if running is None:  # it may still run what an earlier manager gave it
+                running = self.observer.running([host])[machine_id]
+            self.drainer.begin(host, running)
             self.state.remove_machine(machine_id)
             self.migrations += len(streams)
             replacement_id = self._launch(host.kind, now_s) if streams else None

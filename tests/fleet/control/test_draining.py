@@ -122,6 +122,18 @@ def test_the_state_is_held_if_no_replacement_is_ready_in_time(running, restarts)
     assert mock.given == [("m2", "c0", "m1")]
 
 
+def test_a_machine_that_leaves_before_a_new_manager_has_assigned_it_hands_over(running):
+    mock, _ = running
+    fleet = manage(mock, resume=True)
+    mock.set("m1", "leaving")
+    fleet.step(2.0)
+    assert not mock.calls
+    mock.set("m2", "ready")
+    fleet.step(3.0)
+    assert mock.given == [("m2", "c0", "m1")]
+    assert mock.calls[-1] == ("m1", "stop")
+
+
 def test_a_resumed_fleet_keeps_a_placement_that_differs_from_the_plan(running):
     mock, _ = running
     mock.apps["m1"]["a"]["cameras"] = ["c0", "c1"]
