@@ -70,7 +70,7 @@ class ClockSpan(msgspec.Struct):
 class ClockRecord(msgspec.Struct):
     """Holds what a node remembers of its clock over a restart. The fields' names are stored.
 
-    It has two parts. The *spans* relate the dates of stored data to the running time, so that data
+    It has two parts. The spans relate the dates of stored data to the running time, so that data
     ages while the node runs, whatever the clock shows:
 
     - *running_ns* is how long the node has run, in all of its runs together.
