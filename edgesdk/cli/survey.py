@@ -38,6 +38,13 @@ def survey(
             "states its own time; or a CSV or xlsx file with the columns file and start.",
         ),
     ] = None,
+    has_no_gaps: Annotated[
+        bool,
+        Option(
+            "--no-gaps",
+            help="With --start TIME, place the files end to end, whatever times they state.",
+        ),
+    ] = False,
     study_folder: Annotated[
         Path | None,
         Option(
@@ -113,7 +120,7 @@ def survey(
             if removes:
                 study.remove(videos or [])
             else:
-                _add_files(study, videos or [], start, is_quiet=as_json)
+                _add_files(study, videos or [], start, has_no_gaps=has_no_gaps, is_quiet=as_json)
             if only_timeline:
                 print_timeline(study.manifest.files, as_csv=as_csv, as_json=as_json)
                 return
@@ -135,7 +142,9 @@ def survey(
             ) from None
 
 
-def _add_files(study: Study, videos: Sequence[str], start: str | None, *, is_quiet: bool) -> None:
+def _add_files(
+    study: Study, videos: Sequence[str], start: str | None, *, has_no_gaps: bool, is_quiet: bool
+) -> None:
     """Gives *study* the *videos* with their times, or without *start* their new paths."""
     from edgesdk.capture.source import Kind, Source
     from edgesdk.cli.display import progress_display
@@ -151,6 +160,8 @@ def _add_files(study: Study, videos: Sequence[str], start: str | None, *, is_qui
             'add --start with the time of the first file, such as "2027-01-03 07:00", or with name '
             "or metadata if each file states its own"
         )
+    if has_no_gaps and (not start or start in ("name", "metadata") or is_time_table(start)):
+        raise UsageError('--no-gaps needs --start with a time, such as "2027-01-03 07:00"')
     camera = Source(kind=Kind.FILE, location="", redacted="")
     camera = msgspec.structs.replace(camera, rotate=manifest.rotate, aspect=manifest.aspect)
     sources = find_videos(videos, camera, study.folder)
@@ -164,7 +175,7 @@ def _add_files(study: Study, videos: Sequence[str], start: str | None, *, is_qui
         times = read_time_table(Path(start).expanduser(), paths)
     with progress_display(is_quiet) as show_progress:
         files = study.read_files(sources, show_progress)
-    study.add(timeline(files, times, time.time_ns()))
+    study.add(timeline(files, times, time.time_ns(), has_no_gaps=has_no_gaps))
 
 
 def _check_step(study: Study, step: str | None) -> None:

@@ -57,12 +57,17 @@ class DatedFile(msgspec.Struct, frozen=True):
 
 
 def timeline(
-    files: Sequence[ProbedFile], start: str | Mapping[str, str], now_ns: int
+    files: Sequence[ProbedFile],
+    start: str | Mapping[str, str],
+    now_ns: int,
+    *,
+    has_no_gaps: bool = False,
 ) -> list[DatedFile]:
     """Returns *files* in the order of their times. Raises UsageError if these are in doubt.
 
     *start* is ``name``, ``metadata``, each file's time by its path, or the time of the first file,
-    which the others then follow in the given order.
+    which the others then follow in the given order. With *has_no_gaps*, the user vouches for that,
+    so the times in their names, tags and timestamps are ignored.
     """
     if not isinstance(start, str):
         dated = [
@@ -76,7 +81,9 @@ def timeline(
     elif start == "metadata":
         dated = _by_metadata(files)
     else:
-        dated = _in_a_row(files, _parsed(start, "--start", now_ns, remedy=""))
+        start_ns = _parsed(start, "--start", now_ns, remedy="")
+        _check_order(files)
+        dated = _end_to_end(files, start_ns) if has_no_gaps else _in_a_row(files, start_ns)
 
     dated.sort(key=lambda one: one.start_ns)
     check_overlaps(dated)
@@ -178,20 +185,30 @@ def _lacks_chapter(file: ProbedFile, number: int) -> UsageError:
     )
 
 
-def _in_a_row(files: Sequence[ProbedFile], start_ns: int) -> list[DatedFile]:
-    """Places *files* end to end, unless their own evidence contradicts that."""
+def _check_order(files: Sequence[ProbedFile]) -> None:
     if wrapped := wrapped_counter([file.path for file in files]):
         last, first = (file.name for path in wrapped for file in files if file.path == path)
         raise UsageError(
             f"the numbers may have begun again between {last} and {first}; list the files in the "
             "order of their filming"
         )
-
-    dated = [DatedFile(files[0], start_ns, "start")]
     for earlier, later in pairwise(files):
         before, after = chapter_of(earlier.path), chapter_of(later.path)
         if before and after and after[:2] == before[:2] and after.number > before.number + 1:
             raise _lacks_chapter(later, before.number + 1)
+
+
+def _end_to_end(files: Sequence[ProbedFile], start_ns: int) -> list[DatedFile]:
+    dated = [DatedFile(files[0], start_ns, "start")]
+    for file in files[1:]:
+        dated.append(DatedFile(file, dated[-1].end_ns, "start"))
+    return dated
+
+
+def _in_a_row(files: Sequence[ProbedFile], start_ns: int) -> list[DatedFile]:
+    """Places *files* end to end, unless their own evidence contradicts that."""
+    dated = [DatedFile(files[0], start_ns, "start")]
+    for earlier, later in pairwise(files):
         pause_ns = _pause_by_stamps(earlier, later)
         if abs(pause_ns) > TOLERANCE_NS:
             raise _not_in_a_row(earlier, later, pause_ns, "timestamps", "name or metadata")
@@ -201,23 +218,47 @@ def _in_a_row(files: Sequence[ProbedFile], start_ns: int) -> list[DatedFile]:
     named_pauses = _pauses(files, named_ns)
     for earlier, later, pause_ns in named_pauses:
         if abs(pause_ns) > TOLERANCE_NS:
-            is_clock_right = abs((named_ns[0] or 0) - start_ns) < _ZONE_STEP_NS
-            raise _not_in_a_row(earlier, later, pause_ns, "names", "name" if is_clock_right else "")
-    has_steps = any(abs(pause_ns) >= _ROUNDING_NS for _, _, pause_ns in named_pauses)
-    if has_steps and len(named_pauses) == len(files) - 1:  # as when a second is lost or repeated
-        times_ns = [time_ns for time_ns in named_ns if time_ns is not None]
-        return [
-            DatedFile(file, start_ns + time_ns - times_ns[0], "name")
-            for file, time_ns in zip(files, times_ns, strict=True)
-        ]
+            raise _not_in_a_row(
+                earlier, later, pause_ns, "names", _if_right(named_ns, start_ns, "name")
+            )
+    if len(named_pauses) == len(files) - 1:  # an export keeps names, but not tags
+        return _with_steps(files, named_ns, start_ns, "name") or dated
 
-    # A tag often has the time of an export. It counts once the user has confirmed the first.
     tagged_ns = _tagged_starts(files)
-    deviation_ns = _ZONE_STEP_NS // 2 if tagged_ns[0] is None else tagged_ns[0] - start_ns
-    if (deviation_ns + _NAME_AND_TAG_NS) % _ZONE_STEP_NS <= 2 * _NAME_AND_TAG_NS:
-        for earlier, later, pause_ns in _tagged_pauses(files):
-            raise _not_in_a_row(earlier, later, pause_ns, "metadata", "metadata")
-    return dated
+    for earlier, later, pause_ns in _pauses(files, tagged_ns):
+        if abs(pause_ns) > TOLERANCE_NS and not _is_of_one_export(earlier, pause_ns):
+            other_start = _if_right(tagged_ns, start_ns, "metadata")
+            raise _not_in_a_row(earlier, later, pause_ns, "metadata", other_start)
+    return _with_steps(files, tagged_ns, start_ns, "metadata") or dated
+
+
+def _if_right(starts_ns: Sequence[int | None], start_ns: int, evidence: Evidence) -> str:
+    """Returns *evidence* if its clock agrees with the user's *start_ns*, and otherwise nothing."""
+    return evidence if abs((starts_ns[0] or 0) - start_ns) < _ZONE_STEP_NS else ""
+
+
+def _is_of_one_export(earlier: ProbedFile, pause_ns: int) -> bool:
+    """Returns whether the next file's tag lies so far within *earlier* that no camera made both.
+    They were exported in turn then, which is quicker than filming."""
+    return -earlier.duration_ns <= pause_ns <= -min(_REPEATED_NS, earlier.duration_ns // 2)
+
+
+def _with_steps(
+    files: Sequence[ProbedFile], starts_ns: Sequence[int | None], start_ns: int, evidence: Evidence
+) -> list[DatedFile]:
+    """Returns *files* at their own *starts_ns*, moved to *start_ns*, if these show that the camera
+    loses or repeats a second or two between its files. Otherwise it returns nothing."""
+    steps_ns = [abs(pause_ns) for _, _, pause_ns in _pauses(files, starts_ns)]
+    if (
+        len(steps_ns) < len(files) - 1
+        or not _ROUNDING_NS <= max(steps_ns, default=0) <= TOLERANCE_NS
+    ):
+        return []
+    times_ns = [time_ns for time_ns in starts_ns if time_ns is not None]
+    return [
+        DatedFile(file, start_ns + time_ns - times_ns[0], evidence)
+        for file, time_ns in zip(files, times_ns, strict=True)
+    ]
 
 
 def _pause_by_stamps(earlier: ProbedFile, later: ProbedFile) -> int:
@@ -252,22 +293,6 @@ def _tagged_starts(files: Sequence[ProbedFile]) -> list[int | None]:
     return starts_ns
 
 
-def _tagged_pauses(files: Sequence[ProbedFile]) -> list[tuple[ProbedFile, ProbedFile, int]]:
-    """Returns the neighbours that have a gap or the reverse order by their tags."""
-    pauses = []
-    for earlier, later, pause_ns in _pauses(files, _tagged_starts(files)):
-        if pause_ns > _NAME_AND_TAG_NS or pause_ns < -earlier.duration_ns:
-            pauses.append((earlier, later, pause_ns))
-    return pauses
-
-
-def doubts(dated: Sequence[DatedFile]) -> list[str]:
-    """Returns a warning if files were placed end to end although their tags have a gap."""
-    in_a_row = [one.file for one in dated if one.evidence == "start"]
-    pauses = _tagged_pauses(in_a_row)[:1]
-    return [str(_not_in_a_row(*pause, "metadata", "metadata")) for pause in pauses]
-
-
 def _not_in_a_row(
     earlier: ProbedFile, later: ProbedFile, pause_ns: int, evidence: str, start: str
 ) -> UsageError:
@@ -275,7 +300,8 @@ def _not_in_a_row(
     remedy = f"use --start {start}, or {_USE_TABLE}" if start else _USE_TABLE
     return UsageError(
         f"--start TIME places the files end to end, but by their {evidence}, {later.name} begins "
-        f"{format_seconds(abs(pause_ns) / SECOND)} {relation} the end of {earlier.name}; {remedy}"
+        f"{format_seconds(abs(pause_ns) / SECOND)} {relation} the end of {earlier.name}; {remedy}. "
+        "If these are the times of an export, and the video has no gaps, add --no-gaps"
     )
 
 

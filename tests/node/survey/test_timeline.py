@@ -11,7 +11,7 @@ from edgesdk.errors import UsageError
 from edgesdk.node.survey.names import filming_order
 from edgesdk.node.survey.stretches import stretches_of
 from edgesdk.node.survey.time_table import read_time_table
-from edgesdk.node.survey.timeline import FRAME_TIME_TAG, doubts, timeline
+from edgesdk.node.survey.timeline import FRAME_TIME_TAG, timeline
 from edgesdk.node.survey.video_file import ProbedFile
 from edgesdk.support.time_units import SECOND
 
@@ -123,6 +123,21 @@ DEVICES = {
         [video(f"20260602_0700{n}0.mp4", 10.5) for n in range(4)],
         [0, 10, 20, 30],
     ),
+    "a second that is repeated by the tags": (
+        SEVEN,
+        [video(f"{n}.mp4", 61, created=f"11:2{n}:00") for n in range(3)],
+        [0, 60, 120],
+    ),
+    "files that were exported in turn": (
+        SEVEN,
+        [video(f"{n}.mp4", 600, created=f"11:2{n}:00") for n in range(3)],
+        [0, 600, 1200],
+    ),
+    "exports that kept their names": (
+        SEVEN,
+        [video(f"20260602_0700{n}0.mp4", created=f"11:2{n}:00") for n in range(2)],
+        [0, 10],
+    ),
     "a lost second": ("name", [video(f"20260602_0700{n}0.mp4", 9) for n in range(2)], [0, 10]),
 }
 
@@ -171,6 +186,15 @@ REFUSALS = {
         [video("CH001_20260602070000.mp4", 20), video("CH002_20260602070001.mp4", 20)],
     ),
     "by their metadata, .*GX010124": (SEVEN, GOPRO),
+    "3580 s after the end of [^;]*; give": ("2026-06-01 09:02", GOPRO),
+    "5 s before the end of": (
+        SEVEN,
+        [video(f"{n}.mp4", 65, created=f"11:2{n}:00") for n in range(2)],
+    ),
+    "70 s before the end of": (
+        SEVEN,
+        [video(f"{n}.mp4", created=f"11:2{1 - n}:00") for n in range(2)],
+    ),
     "by their timestamps": (SEVEN, [video("a.mp4", stamp=600), video("b.mp4", stamp=900)]),
     "begun again between .*FILE9999": (SEVEN, [video("FILE0001.mp4"), video("FILE9999.mp4")]),
 }
@@ -183,9 +207,15 @@ def test_times_that_are_in_doubt_are_refused(problem):
         timeline(files, start, NOW_NS)
 
 
-def test_a_start_that_overrides_the_tags_gets_a_warning_about_their_gap():
-    (warning,) = doubts(timeline(GOPRO, "2026-06-02 07:02", NOW_NS))
-    assert "GX010124.MP4 begins 3580 s after" in warning
+@pytest.mark.parametrize(
+    "names", [("a.mp4", "b.mp4"), ("20260603_101500.mp4", "20260603_101700.mp4")]
+)
+def test_the_user_can_vouch_that_exported_files_have_no_gaps(names):
+    files = [video(name, created=f"11:2{n}:00") for n, name in enumerate(names)]
+    with pytest.raises(UsageError, match="add --no-gaps"):
+        timeline(files, SEVEN, NOW_NS)
+    dated = timeline(files, SEVEN, NOW_NS, has_no_gaps=True)
+    assert [seconds(one.start_ns) for one in dated] == [0, 10]
 
 
 def test_chapters_and_numbers_are_in_the_order_of_their_filming():
