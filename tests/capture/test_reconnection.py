@@ -24,18 +24,18 @@ def test_a_camera_that_wakes_for_seconds_is_not_missed(status, has_worked):
 
 
 @pytest.mark.parametrize("has_worked", [False, True])
-def test_a_refused_password_is_tried_three_times_in_a_minute_and_then_minutes_apart(has_worked):
+def test_a_refused_password_is_tried_four_times_and_then_half_an_hour_apart(has_worked):
     delays = delays_after(401, has_worked=has_worked)
-    assert sum(delays[:3]) > 60
-    assert max(delays[:4]) <= 35  # while it may be booting
-    assert min(delays[5:]) >= 200
+    assert delays[0] <= 5
+    assert sum(delays[:3]) >= 115  # while it may be booting
+    assert min(delays[3:]) > 1800
 
 
 def test_frames_restart_the_pauses_between_logins():
     delays = ReconnectionDelays(random.Random(1).random)
     for _ in range(20):
         delays.after_failure(401, 0.0)
-    assert delays.after(CameraRefusal("refused", 401), 60.0, has_delivered=True) == 10
+    assert delays.after(CameraRefusal("refused", 401), 60.0, has_delivered=True) == 5
 
 
 @pytest.mark.parametrize(("status", "is_public"), [(403, False), (429, False), (404, True)])

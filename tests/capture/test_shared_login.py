@@ -64,12 +64,12 @@ def recorder(monkeypatch):
 
 def test_all_channels_together_log_in_as_seldom_as_one(recorder):
     recorder.refused = set(range(8))
-    recorder.run(60)
-    assert len(recorder.refusals_s) == 3
+    recorder.run(1900)
+    assert len(recorder.refusals_s) == 4
     assert len(recorder.reported) >= 7
 
     recorder.refused = set()
-    recorder.run(10)
+    recorder.run(60)
     assert not recorder.due_s
 
 
@@ -99,7 +99,7 @@ def test_channels_that_all_drop_after_a_change_of_the_password_add_one_login(rec
     recorder.refused, recorder.due_s[0] = set(range(8)), 0.0
     recorder.run(200)
     before = len(recorder.refusals_s)
-    recorder.due_s |= {channel: recorder.now_s + channel / 2 for channel in range(1, 8)}
+    recorder.due_s |= {channel: recorder.now_s + 12 * channel for channel in range(1, 8)}
     recorder.run(100)
     assert len(recorder.refusals_s) == before + 1
 

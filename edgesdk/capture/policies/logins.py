@@ -14,9 +14,11 @@ _TRIAL_S = 5.0  # some servers delay a refusal by a few seconds
 _OPEN_S = 3.0  # for which the others may follow a trial that was not refused
 _TURN_S = 0.5  # the refused stream waits this much longer, so that another has the next trial
 
-# Cameras lock an account after about five wrong passwords in a row, but may also refuse the right
-# one while they boot.
-_PAUSES_S = (10.0, 20.0, 35.0, 30.0, 45.0, 300.0)
+_OUTLASTED_S = 10.0  # a connection that drops sooner after a refusal has dropped for the same cause
+
+# Cameras lock an account at the fifth wrong password in a row, and forget them after half an hour
+# without one. The first four logins span two minutes, since a booting camera may refuse them all.
+_PAUSES_S = (5.0, 30.0, 80.0, 1830.0)
 
 Turn = Literal["go", "wait", "refused"]
 
@@ -36,6 +38,7 @@ class AccountState(msgspec.Struct):
         refused_s: When that refusal was.
         refusals: Their number since a login has succeeded.
         refused_stream: The stream that has had the last of them.
+        has_extra_trial: Whether :meth:`note_drop` may still end a pause.
     """
 
     open_from_s: float = -_OPEN_S
@@ -44,6 +47,7 @@ class AccountState(msgspec.Struct):
     refused_s: float = 0.0
     refusals: int = 0
     refused_stream: int = 0
+    has_extra_trial: bool = True
 
     def take_turn(self, stream: int, now_s: float) -> Turn:
         """Returns whether *stream* may connect, or why not. That may begin a trial."""
@@ -57,14 +61,16 @@ class AccountState(msgspec.Struct):
 
     def note_drop(self, now_s: float) -> None:
         """Takes the end of a connection. One that has outlasted the last refusal may have a right
-        that the refused stream lacks, so it gets a trial at once."""
-        if now_s >= self.refused_s + _PAUSES_S[0]:
-            self.paused_until_s = min(self.paused_until_s, now_s)
+        that the refused stream lacks, so the first such one gets a trial at once."""
+        if self.has_extra_trial and self.refused_s + _OUTLASTED_S <= now_s < self.paused_until_s:
+            self.has_extra_trial = False
+            self.paused_until_s = now_s
 
     def note_success(self, now_s: float) -> None:
         self.open_from_s = self.accepted_s = now_s
         self.paused_until_s = 0.0
         self.refusals = 0
+        self.has_extra_trial = True
 
     def note_failure(self, began_s: float) -> None:
         """Takes an attempt that has said nothing about the password. If it was a trial, another

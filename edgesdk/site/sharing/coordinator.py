@@ -81,8 +81,8 @@ class Coordinator:
 
     Attributes:
         cameras: The listed nodes of each camera that this node could run.
-        spares: The nodes that may stand in while no listed one runs a camera properly, the
-            preferred first.
+        spares: For each camera of an editor, the nodes that may stand in while no listed one runs
+            it properly, the preferred first.
         roles: Its role for each camera that lists it, or for which it stands in or volunteers.
         duplicates: The cameras that it has yielded to another owner, with that one's name and the
             time since when both ran it. Its user removes them.
@@ -126,6 +126,12 @@ class Coordinator:
         self.cameras = cameras
         self.roles = roles
         self._faults = {camera: self._faults.get(camera) or CameraFaults() for camera in cameras}
+
+    def end_backoffs(self, now_ns: int) -> None:
+        """Lets this node try the cameras again that it has given up, as after a new password."""
+        for camera, role in self.roles.items():
+            if role.state is ClaimState.BACKOFF:
+                self.roles[camera] = CameraRole(ClaimState.STANDBY, now_ns)
 
     def receive(self, node: str, announcement: Announcement, now_ns: int) -> bool:
         """Takes a message from the authenticated *node*. Returns whether it changed a claim."""
@@ -265,6 +271,7 @@ class Coordinator:
                 is_leaving=self.is_leaving,
                 giver=self._giver,
                 is_refused=self._faults[camera].is_refused,
+                has_editor=camera in self.spares,
             )
             self.roles[camera] = next_role(role, situation)
             if not role.state.is_open and self.roles[camera].state.is_open:

@@ -19,7 +19,8 @@ UNREACHABLE_NS = 8 * SECOND
 
 _BACKOFF_NS = 300 * SECOND
 _MAX_TRYING = 2
-# While one node is refused, the others try once each, since theirs may be the right password.
+# While one node is refused, those with a file of their own try once each: it may have the right
+# password.
 _REFUSED_TURN_NS = 60 * SECOND
 _ACCEPT_NS = 3 * SECOND
 _HANDOVER_NS = 15 * SECOND
@@ -67,6 +68,7 @@ class Situation(NamedTuple):
         is_listening: The node may not have heard of all claims yet.
         giver: If set, the only peer whose offers it accepts, unless another one is leaving.
         is_refused: The camera refuses the node's credentials.
+        has_editor: All nodes get the camera's settings from one file, and so have one password.
     """
 
     node: str
@@ -78,6 +80,7 @@ class Situation(NamedTuple):
     is_leaving: bool = False
     giver: str = ""
     is_refused: bool = False
+    has_editor: bool = False
 
 
 def rank(camera: str, node: str) -> bytes:
@@ -209,7 +212,8 @@ def _state_after_closed(role: CameraRole, situation: Situation) -> ClaimState:
         if claim.successor == situation.node and is_welcome:
             return ClaimState.OPENING
 
-    if role.state is ClaimState.BACKOFF and situation.now_ns - role.since_ns > _BACKOFF_NS:
+    is_rested = situation.now_ns - role.since_ns > _BACKOFF_NS and not _refused_nodes(situation)
+    if role.state is ClaimState.BACKOFF and is_rested:
         return ClaimState.STANDBY
     if situation.is_listening or _must_spare_account(role, situation):
         return role.state
@@ -219,10 +223,12 @@ def _state_after_closed(role: CameraRole, situation: Situation) -> ClaimState:
 
 
 def _must_spare_account(role: CameraRole, situation: Situation) -> bool:
-    """Returns whether a peer is refused, and this node has had its turn or must wait for it."""
+    """Returns whether a peer is refused, and it is not this node's turn to try its password."""
     if not _refused_nodes(situation):
         return False
-    return role.state is ClaimState.BACKOFF or any(
+    if situation.has_editor or role.state is ClaimState.BACKOFF:
+        return True
+    return any(
         claim.state is not ClaimState.STANDBY
         and situation.now_ns - claim.since_ns < _REFUSED_TURN_NS
         for claim in situation.claims.values()

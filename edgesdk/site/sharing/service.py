@@ -122,6 +122,7 @@ class CameraSharing(NodeService):
         """Takes it as a repair. New cameras are noticed in the pipelines, as deployed ones are."""
         with self._lock:
             self._coordinator.forget_past_faults()
+            self._coordinator.end_backoffs(loop_time_ns())
 
     def close(self) -> None:
         """Hands the running cameras over first, which takes a few seconds at most."""

@@ -86,10 +86,31 @@ def test_a_refused_password_is_named_and_does_not_pass_the_camera_round():
         site.run(1)
         assert trying in open_on(site, "door")
         attempts += len(set(open_on(site, "door")) - before)
-    assert attempts <= 8  # each of two others, once in five minutes
+    assert attempts <= 2  # each of two others once
     for node in site.nodes.values():
         problem = node.coordinator.view("door", site.now_ns).problem
         assert f"password (401) on {trying}" in problem
+
+
+def test_nodes_with_the_editors_password_leave_all_logins_to_one():
+    site, owner = settled_site("abc")
+    for node in site.nodes.values():
+        node.coordinator.spares = {"door": ()}
+    site.unreachable = site.refused = {(node, "door") for node in "abc"}
+    for _ in range(600):
+        site.run(1)
+        assert open_on(site, "door") == [owner]
+
+
+def test_a_node_that_was_refused_tries_again_after_its_reload():
+    site, owner = settled_site("ab")
+    (other,) = set("ab") - {owner}
+    site.unreachable = site.refused = {(node, "door") for node in "ab"}
+    site.run(200)
+    site.unreachable = site.refused = {(owner, "door")}
+    site.nodes[other].coordinator.end_backoffs(site.now_ns)
+    site.run(10)
+    assert site.owners("door") == [other]
 
 
 def test_a_node_with_the_right_password_takes_over_from_a_refused_one():
