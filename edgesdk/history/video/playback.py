@@ -23,6 +23,7 @@ from edgesdk.history.operation_body import ClipChunk, OperationBody, PreparedCli
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.video.clips import VideoSegment, find_segments, stream_format, write_clip
 from edgesdk.history.video.frames import written_frame_ns
+from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.durations import format_size
 from edgesdk.support.time_units import HOUR, SECOND
 
@@ -76,7 +77,7 @@ class HeldClips:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._open_clips: dict[str, _OpenClip] = {}
-        self._is_expiring = False
+        self._expiry: BackgroundLoop | None = None
 
     def join(
         self, camera: str, parts: Sequence[PreparedClip], segments: Sequence[VideoSegment]
@@ -158,18 +159,14 @@ class HeldClips:
                 if size <= _HELD_BYTES and is_recent and not open_clip.is_deleted():
                     self._open_clips[name] = open_clip
 
-            if self._open_clips and not self._is_expiring:
-                self._is_expiring = True
-                threading.Thread(target=self._expire_all, name="held clips", daemon=True).start()
-
-    def _expire_all(self) -> None:
-        while True:
-            time.sleep(_HELD_SECONDS / 10)
-            self._expire()
-            with self._lock:
-                if not self._open_clips:
-                    self._is_expiring = False
-                    return
+            # The thread runs only while clips are held, so nobody has to close this object.
+            if self._open_clips and self._expiry is None:
+                pause_s = _HELD_SECONDS / 10
+                self._expiry = BackgroundLoop("held clips", self._expire, pause_s, delay_s=pause_s)
+                self._expiry.start()
+            elif not self._open_clips and self._expiry is not None:
+                self._expiry.stop()
+                self._expiry = None
 
 
 class ClipStore(HeldClips):
