@@ -270,11 +270,9 @@ def saved_bytes() -> int:
     return len(msgspec.msgpack.encode(_only_video()._fields))
 
 
-def before_sleep(seconds: float) -> None:
-    """Ends a script at once that has released its video and would wake too late to open it."""
-    is_main = threading.current_thread() is threading.main_thread()
-    if _video and _video._header and is_main and seconds > max(_video._left_s, _LATE_RELEASE_S):
-        _video._exit_if_released(_video._release_timer)
+def is_released() -> bool:
+    """Returns whether the script has released its video, and may open it again."""
+    return _video is not None and _video._release_timer is not None
 
 
 def finish() -> None:

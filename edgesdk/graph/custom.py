@@ -281,17 +281,17 @@ class CustomStep:
     returns a type that differs from its annotation.
 
     Attributes:
+        keeper: The object that holds the operator's state; see :meth:`Operator.start`.
         closes: Whether the instance, or the state of a function, has ``close()``. If so, a lock
             serialises the calls, and those after :meth:`close` raise Cancelled.
     """
 
     def __init__(self, operator: Operator[Any, Any], arguments: Mapping[str, Any]) -> None:
         self._operator = operator
-        # The object that holds the operator's state: see Operator.start.
-        self._keeper: Any = None
+        self.keeper: Any = None
         try:
-            self._run, self._keeper = operator.start(copy_arguments(arguments))
-            self.closes = _has_close(self._keeper)
+            self._run, self.keeper = operator.start(copy_arguments(arguments))
+            self.closes = _has_close(self.keeper)
         except EdgeError:
             raise
         except (Exception, SystemExit) as error:
@@ -340,32 +340,32 @@ class CustomStep:
             if self.closes and not self._is_closed:
                 self._is_closed = True
                 try:
-                    self._keeper.close()
+                    self.keeper.close()
                 except (Exception, SystemExit) as error:
                     raise self._graph_error(error) from error
 
     def export_state(self) -> Any:
         """Returns the state with which the operator can continue on another node. Raises TypeError
         if it cannot be exported."""
-        if callable(getattr(self._keeper, "export_state", None)):
+        if callable(getattr(self.keeper, "export_state", None)):
             with self._lock:
                 self._require_open()
-                return self._keeper.export_state()
-        if isinstance(self._keeper, (dict, list)):
-            return self._keeper.copy()
+                return self.keeper.export_state()
+        if isinstance(self.keeper, (dict, list)):
+            return self.keeper.copy()
         raise TypeError("it has no export_state(), and its state is not a dict")
 
     def import_state(self, state: Any, ahead_ns: int = 0) -> None:
         """Restores the state that :meth:`export_state` returned on another node. Times in it are
         not converted.
         """
-        if callable(getattr(self._keeper, "import_state", None)):
-            self._keeper.import_state(state)
-        elif isinstance(self._keeper, dict) and isinstance(state, dict):
-            self._keeper.clear()
-            self._keeper.update(state)
-        elif isinstance(self._keeper, list) and isinstance(state, list):
-            self._keeper[:] = state
+        if callable(getattr(self.keeper, "import_state", None)):
+            self.keeper.import_state(state)
+        elif isinstance(self.keeper, dict) and isinstance(state, dict):
+            self.keeper.clear()
+            self.keeper.update(state)
+        elif isinstance(self.keeper, list) and isinstance(state, list):
+            self.keeper[:] = state
         else:
             raise TypeError("it has no import_state(), and its state is not a dict")
 

@@ -49,6 +49,8 @@ from edgesdk.support.verbs import Verb, read_body
 
 log = logging.getLogger(__name__)
 
+_SCRIPT_PAUSE_S = 60.0
+
 
 class _Streams(msgspec.Struct, frozen=True):
     streams: list[tuple[str, str]]
@@ -157,6 +159,7 @@ class Agent:
             "state.give": Verb(self.give_states),
             "program.put": Verb(self.put_program),
             "results.read": Verb(self.read_results),
+            "scripts.end": Verb(self.end_scripts),
         }
 
     def start(
@@ -310,6 +313,23 @@ class Agent:
         if jobs is None:
             raise UsageError("this node has not started yet")
         return jobs.read(request.job, request.offset)
+
+    def end_scripts(self, document: Any) -> str:
+        """Ends the scripts of ``{"job": NAME}``, and returns the first error with which one exits.
+
+        The job's cameras stay paused for a minute, in which its manager must remove it. Any other
+        application is left alone. Raises ConfigError if *document* is malformed.
+        """
+        from edgesdk.runtime.scripts.ending import end_scripts  # its sandbox is rarely needed
+
+        job = read_body(document, _Results, ConfigError, "malformed request").job
+        app = self.assignments.apps.get(job)
+        if app is None or not app.app.endswith(".py:script"):
+            return ""
+        node = self.node
+        pause_cameras(app.cameras or (), _SCRIPT_PAUSE_S, node.feeds, node.dispatcher)
+        graphs = [feed.pipeline.graph for feed in node.feeds.values()]
+        return end_scripts(graphs, job, node.inference.operator_runner)
 
     def _keep_results(self, *assignments: NodeAssignment) -> None:
         """Retains the results of the applications of those *assignments* that ask for it."""

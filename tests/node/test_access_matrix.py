@@ -26,7 +26,7 @@ pytestmark = pytest.mark.slow
 ONLY_ADMINISTRATORS = """
     assign cameras.select deploy.model deploy.publish deploy.put deploy.status deploy.try
     history.forget history.preview history.query invite lease program.put reload results.read
-    roster state.give state.take status
+    roster scripts.end state.give state.take status
 """
 ONLY_NODES = "identity.left status.own"
 ALSO_RESTRICTED = """

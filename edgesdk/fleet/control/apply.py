@@ -14,6 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.errors import ProviderError
 from edgesdk.fleet.control.budget import Account, Budget
 from edgesdk.fleet.control.fleet import FleetController
 from edgesdk.fleet.control.handovers import HandoverJournal
@@ -25,6 +26,7 @@ from edgesdk.fleet.control.manager import (
 )
 from edgesdk.fleet.control.programs import ProgramSender
 from edgesdk.fleet.control.report import ManageDocument
+from edgesdk.fleet.control.results import end_scripts
 from edgesdk.fleet.control.state import ManagedStream
 from edgesdk.fleet.providers.interface import Provider, WatchedProvider
 from edgesdk.planner import Plan, Problem
@@ -121,18 +123,26 @@ def apply_plan(
         if isinstance(machines, WatchedProvider):
             manage = _resuming(manage, machines, run, folder)
 
-        start_s = time.monotonic()
         must_terminate = source.spends and run.duration is not None
+
+        def manage_to_end() -> None:
+            manage()
+            if (must_terminate or is_local) and run.duration and not stop.is_set():
+                with suppress(ProviderError):  # the release reports it
+                    for line in end_scripts(run.streams, source.hosts().values(), ask):
+                        report(line)
+
+        start_s = time.monotonic()
         if must_terminate:  # pending launch requests must finish, or instances would leak
             try:
-                manage()
+                manage_to_end()
             finally:
                 release_machines(source, account, report)
                 journal.clear()
                 if not stop.is_set() and not _has_shut_down(machines):
                     report("some machines are still shutting down")
         else:
-            interruptibly(manage)  # an unresponsive machine must not block the exit
+            interruptibly(manage_to_end)  # an unresponsive machine must not block the exit
             if is_watched and controller.machines:
                 report(
                     f"{format_count(len(controller.machines), 'machine keeps', 'machines keep')} "

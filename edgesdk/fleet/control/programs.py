@@ -21,6 +21,7 @@ from edgesdk.support.toml.places import LocatedTable
 _TIMEOUTS_S = {
     "assign": 30.0,  # loads the models before it returns
     "deploy.model": 60.0,  # its last chunk verifies the whole model
+    "scripts.end": 30.0,  # waits for a script's last frame, and then for its exit
     "status": 3.0,
 }
 _DEFAULT_TIMEOUT_S = 6.0

@@ -5,14 +5,17 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import product
 from pathlib import Path
 
 import msgspec
 
 from edgesdk.errors import EdgeError, PeerError, ProviderError, SinkError
+from edgesdk.fleet.control.state import ManagedStream
 from edgesdk.fleet.providers.interface import Ask, Host, Provider
 from edgesdk.runtime.accounting.ledger import key_of, read_tail
+from edgesdk.runtime.scripts.reasons import LAST_ERROR_PREFIX
 from edgesdk.sinks.jobs import ResultBatch
 from edgesdk.sinks.jsonl import JsonLinesSink
 from edgesdk.support.background import BackgroundLoop
@@ -177,3 +180,14 @@ class ResultProvider:
 
         # In parallel, so that a machine that has just died does not hold back the others' results.
         fan_out(fetch, list(self._hosts.values()))
+
+
+def end_scripts(streams: Iterable[ManagedStream], hosts: Iterable[Host], ask: Ask) -> list[str]:
+    """Ends the scripts among *streams* on *hosts*. Returns a line for the log for each that fails
+    after its last frame, which no result can show. A machine that does not answer adds none."""
+    jobs = {stream.class_name for stream in streams if stream.app.endswith(".py:script")}
+    addresses = [host.live_address for host in hosts if host.live_address is not None]
+    replies = fan_out(
+        lambda call: ask(call[0], "scripts.end", {"job": call[1]}), product(addresses, sorted(jobs))
+    )
+    return [f"{LAST_ERROR_PREFIX}{error}" for error in replies.answers.values() if error]

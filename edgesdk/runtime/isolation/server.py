@@ -175,7 +175,7 @@ class _Code:
             return pickle.dumps((True, custom_step.export_state()))
         except TypeError:
             # The attributes only: an operator's class cannot be pickled by its name.
-            keeper = custom_step._keeper
+            keeper = custom_step.keeper
             attributes = keeper if isinstance(keeper, (set, deque)) else vars(keeper)
             return pickle.dumps((False, attributes))
 
@@ -185,11 +185,11 @@ class _Code:
         if is_exported:
             custom_step.import_state(state)
         elif isinstance(state, set):
-            custom_step._keeper.update(state)
+            custom_step.keeper.update(state)
         elif isinstance(state, deque):
-            custom_step._keeper.extend(state)
+            custom_step.keeper.extend(state)
         else:
-            vars(custom_step._keeper).update(state)
+            vars(custom_step.keeper).update(state)
 
     def call_back(self, address: CodeAddress, record: dict[str, Any]) -> None:
         self._sink_param(address, "function")(record)

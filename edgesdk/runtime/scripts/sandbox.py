@@ -31,6 +31,7 @@ from edgesdk.camera import LENGTH, SOCKET, FrameHeader, ScriptAnswer
 from edgesdk.capture.jpeg import DamagedJpeg, read_header
 from edgesdk.errors import ProgramError
 from edgesdk.inference.host import helpers
+from edgesdk.runtime.scripts.reasons import LAST_ERROR_PREFIX
 from edgesdk.support.child import OwnerProcess, is_bundled
 from edgesdk.support.records import is_image
 
@@ -43,8 +44,6 @@ KEEP_OUTPUT = b"# edgesdk: keep-output"
 LAST_OUTPUT = re.compile(r"^.*\.scripts\.sandbox: after frame (\d+): (.*)\n", re.MULTILINE)
 """Matches a log line with output that no result can carry, because the stream has ended. Its
 groups are the capture time of the last frame in UTC microseconds, and the text."""
-LAST_ERROR = re.compile(r"^.*\.scripts\.sandbox: failed after its last frame: (.*)\n", re.MULTILINE)
-"""Matches the log line of a script that has failed once its stream had ended, and its error."""
 
 _log = logging.getLogger(__name__)
 _printing: set[ScriptProcess] = set()  # those that run and keep their output
@@ -188,6 +187,9 @@ class ScriptProcess:
 
     *visible* is the path visible in the sandbox: the script's folder, or only the script. Raises
     ProgramError if the script does not start reading its camera.
+
+    Attributes:
+        last_error: Why the script has failed after the end of its stream; see :meth:`finish`.
     """
 
     def __init__(self, script: Path, visible: Path) -> None:
@@ -206,6 +208,7 @@ class ScriptProcess:
         self._exit_by: float | None = None
         # Another thread may call finish() as soon as the script runs.
         self.ended = False
+        self.last_error = ""
         self._pid = 0
         with child_end:
             start = partial(
@@ -357,19 +360,27 @@ class ScriptProcess:
             time.sleep(_PAUSE_S)  # endless output must not keep the node busy
             readable.poll(1000 if self._keeps_output else None)
         if self._exit_by is not None:
-            for line in self._take_printed().splitlines():
-                _log.warning("after frame %d: %s", self._last_frame_us, line)
-            with suppress(subprocess.TimeoutExpired):
-                code = self._process.wait(max(0.0, self._exit_by - time.monotonic()))
-                # It is not at fault if we have killed it, or have started it just before the end.
-                if code > 0 and self._last_frame_us:
-                    _log.warning(
-                        "failed after its last frame: %s", self._exit_reason().splitlines()[0]
-                    )
+            self._log_end(self._exit_by)
             self.close()
             self._output.close()
         self._process.wait()
         _printing.discard(self)
+
+    def _log_end(self, exit_by_s: float) -> None:
+        """Logs what the script has printed after the end of its stream, and how it has ended."""
+        lines = self._take_printed().splitlines()
+        try:
+            code = self._process.wait(max(0.0, exit_by_s - time.monotonic()))
+        except subprocess.TimeoutExpired:
+            code = 0
+            lines.append(f"The script still ran {_EXIT_S:g} s after its video, and was stopped.")
+        for line in lines:
+            _log.warning("after frame %d: %s", self._last_frame_us, line)
+
+        # It is not at fault if we have killed it, or have started it just before the end.
+        if code > 0 and self._last_frame_us:
+            self.last_error = self._exit_reason().splitlines()[0]
+            _log.warning("%s%s", LAST_ERROR_PREFIX, self.last_error)
 
     def _read_output(self) -> bool:
         """Reads what is in the pipe without waiting. Returns False once it is closed."""

@@ -12,13 +12,17 @@ from unittest.mock import Mock
 
 import pytest
 
+from edgesdk.errors import ProgramError
 from edgesdk.fleet.portal.jobs.on_cluster import ClusterJob, JobCluster
 from edgesdk.fleet.portal.jobs.on_launched_machines import LaunchSettings
 from edgesdk.fleet.portal.jobs.supervisor import Jobs
 from edgesdk.fleet.portal.server import run_portal
 from edgesdk.fleet.providers.local import LocalProcesses
+from edgesdk.runtime.scripts.sandbox import check_sandbox
 from tests.fleet.portal.conftest import RunningPortal, _no_film
 from tests.waiting import wait_for
+
+BOX = "[machines.box]\ncapacity = { cpu = 4, memory = 8 }\nusd_per_hour = 0.1\n"
 
 
 @pytest.fixture
@@ -38,8 +42,7 @@ def test_a_job_on_rented_machines_outlives_its_manager_and_leaves_none_behind(
 ) -> None:
     monkeypatch.setattr("edgesdk.fleet.portal.server.ModelRegistry.asset", _no_film)
     monkeypatch.setattr("edgesdk.fleet.portal.jobs.estimate.cores", lambda: 0)
-    box = "[machines.box]\ncapacity = { cpu = 4, memory = 8 }\nusd_per_hour = 0.1\n"
-    rental = LaunchSettings(box, ["--provider", "local"], 0.3)
+    rental = LaunchSettings(BOX, ["--provider", "local"], 0.3)
     with run_portal(tmp_path, "127.0.0.1:0", demo=True, launch_settings=rental) as (parts, url):
         guest = RunningPortal(parts, url, tmp_path).client()
         wanted = {"program": "image_archival", "cameras": [1, 2], "fps": 2, "seconds": 6}
@@ -106,3 +109,37 @@ def test_a_job_runs_on_the_nodes_while_the_portal_is_away_and_its_results_come_h
     keys = [(record["camera_id"], record["captured"]["utc_ns"]) for record in records]
     assert len(set(keys)) == len(keys)
     assert len(records) == counted > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["nodes", "rented"])
+def test_a_script_that_fails_after_its_last_frame_on_another_machine_fails_its_job(
+    place, request, tmp_path, monkeypatch
+):
+    try:
+        check_sandbox()
+    except ProgramError as refusal:
+        pytest.skip(f"scripts need bubblewrap: {refusal}")
+    monkeypatch.setattr("edgesdk.fleet.portal.server.ModelRegistry.asset", _no_film)
+    monkeypatch.setattr("edgesdk.fleet.portal.jobs.estimate.cores", lambda: 0)
+    machines = {"launch_settings": LaunchSettings(BOX, ["--provider", "local"], 0.3)}
+    if place == "nodes":
+        machines = {"cluster": cluster_of(request.getfixturevalue("nodes"))}
+    script = (
+        "import cv2\nvideo = cv2.VideoCapture(0)\nwhile (frame := video.read()[1]) is not None:\n"
+        "    cv2.imshow('all', frame)\nraise ValueError('late')\n"
+    )
+    folder = tmp_path / "portal"
+    with run_portal(folder, "127.0.0.1:0", demo=True, **machines) as (parts, url):
+        author = RunningPortal(parts, url, folder).client("author")
+        author.post("/api/programs?name=mine", content=script).raise_for_status()
+        wanted = {"program": "mine", "cameras": [1], "fps": 1, "seconds": 4}
+        wait_for(
+            lambda: author.post("/api/estimates", json=wanted).json()["place"] == place, every=0.2
+        )
+        job = author.post("/api/jobs", json=wanted).json()["id"]
+        wait_for(lambda: parts.jobs.row(job)["ended"], "the job's end", every=0.2)
+        found = author.get(f"/api/jobs/{job}").json()
+    assert found["state"] == "failed"
+    assert "ValueError: late (this happened after" in found["reason"]
+    assert found["frames"]["failed"] == 0

@@ -97,11 +97,18 @@ def test_a_script_may_pause_before_it_opens_its_video_again(tmp_path: Path) -> N
     assert ["looped" in look() for _ in range(3)] == [False, True, True]
 
 
+SNAPSHOT = "import time, threading\nvideo.read()\ncamera.save(seen=1)\nvideo.release()\n"
+
+
 @pytest.mark.parametrize("pause", ["time.sleep(600)", "threading.Event().wait()"])
 def test_a_script_that_polls_with_long_pauses_starts_anew(tmp_path: Path, pause: str) -> None:
-    body = f"import time, threading\nvideo.read()\ncamera.save(seen=1)\nvideo.release()\n{pause}"
-    look = looker(write(tmp_path, body))
+    look = looker(write(tmp_path, SNAPSHOT + pause))
     assert [look()["seen"] for _ in range(2)] == [1, 1]
+
+
+def test_a_script_that_fails_after_a_long_pause_has_failed(tmp_path: Path) -> None:
+    with pytest.raises(ProgramError, match="division by zero"):
+        looker(write(tmp_path, f"{SNAPSHOT}time.sleep(600)\n1 / 0"))()
 
 
 def test_a_reopened_video_grabs_every_frame(tmp_path: Path) -> None:

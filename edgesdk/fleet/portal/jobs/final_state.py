@@ -6,7 +6,7 @@ import sqlite3
 
 from edgesdk.fleet.portal.jobs.process import JobProcess
 from edgesdk.fleet.portal.jobs.results import MIN_GAP_S, failures, newest
-from edgesdk.runtime.scripts.sandbox import LAST_ERROR
+from edgesdk.runtime.scripts.reasons import last_error
 from edgesdk.support.durations import format_seconds
 
 _LOG_BYTES = 64 << 10
@@ -18,9 +18,9 @@ def final_state(row: sqlite3.Row, process: JobProcess) -> tuple[str, str]:
     for camera in cameras:
         if camera.script_error:
             return "failed", camera.script_error
-    if last_error := LAST_ERROR.search(process.log_tail(_LOG_BYTES)):
+    if error := last_error(process.log_tail(_LOG_BYTES)):
         return "failed", (
-            f"{row['program']}: script.py: {last_error[1]} (this happened after the job had "
+            f"{row['program']}: script.py: {error} (this happened after the job had "
             "ended and read() had returned False; its results are kept)"
         )
 

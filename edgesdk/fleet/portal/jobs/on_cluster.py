@@ -22,7 +22,7 @@ from edgesdk.cluster.transport.endpoint import request
 from edgesdk.errors import SinkError
 from edgesdk.fleet.control.fleet import FleetController
 from edgesdk.fleet.control.programs import ProgramSender, timeout_of
-from edgesdk.fleet.control.results import ResultFile, ResultProvider
+from edgesdk.fleet.control.results import ResultFile, ResultProvider, end_scripts
 from edgesdk.fleet.control.state import ManagedStream
 from edgesdk.fleet.portal.jobs.process import JobOutcome, JobProcess, Usage
 from edgesdk.fleet.portal.programs import Program
@@ -110,6 +110,9 @@ class JobCluster:
     def _step(self, now: float) -> None:
         hosts = self._results.hosts()
         for job in list(self._jobs.values()):
+            if job.is_due(now):
+                job.log_errors(end_scripts(job.managed_streams, hosts.values(), self._ask))
+                now = time.monotonic()
             job.poll(now)
 
         active_jobs = [job for job in self._jobs.values() if not job.expired_at]
@@ -239,9 +242,17 @@ class ClusterJob(JobProcess):
         """Starts the job's timer at the first result, and ends the job when it expires."""
         if not self._deadline_s and self.result_bytes():
             self._deadline_s = now + self._seconds
-        if self._deadline_s and now >= self._deadline_s and not self.expired_at:
+        if self.is_due(now):
             self.expired_at = now
         self._states = self._cluster.states(self.name) or self._states
+
+    def is_due(self, now: float) -> bool:
+        """Returns whether its time is over, and it has not ended yet."""
+        return bool(self._deadline_s) and now >= self._deadline_s and not self.expired_at
+
+    def log_errors(self, lines: Sequence[str]) -> None:
+        """Writes *lines* where a local job's process has its log."""
+        self._process.log.write_text("".join(f"{line}\n" for line in lines))
 
     def streams(self) -> list[tuple[str, str]]:
         """Returns each camera with its stream name in the fleet."""
