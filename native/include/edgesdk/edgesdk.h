@@ -11,7 +11,7 @@
 #include <stdint.h>
 
 /* The version of these headers. CMake and the Python package read the project's version here. */
-#define EDGE_VERSION "0.11.0"
+#define EDGE_VERSION "0.12.0"
 
 #if defined(__GNUC__)
 #define EDGE_API __attribute__((visibility("default")))
