@@ -190,6 +190,8 @@ def test_every_test_that_is_left_to_all_exists():
     assert entries
     for path, name in entries:
         assert f"def {name}(" in (ROOT / path).read_text()
+    for path in re.findall(r"(?m)^tests/[^:\s]+$", (CI / "only-with-all").read_text()):
+        assert (ROOT / path).exists()
 
 
 def test_a_docstring_may_name_only_what_its_function_or_class_has(tmp_path):
