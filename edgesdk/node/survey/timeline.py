@@ -225,8 +225,11 @@ def _in_a_row(files: Sequence[ProbedFile], start_ns: int) -> list[DatedFile]:
         return _with_steps(files, named_ns, start_ns, "name") or dated
 
     tagged_ns = _tagged_starts(files)
+    may_be_exports = (tagged_ns[0] or 0) >= start_ns + _ZONE_STEP_NS  # they follow the filming
     for earlier, later, pause_ns in _pauses(files, tagged_ns):
-        if abs(pause_ns) > TOLERANCE_NS and not _is_of_one_export(earlier, pause_ns):
+        if abs(pause_ns) > TOLERANCE_NS and not (
+            may_be_exports and _is_of_one_export(earlier, pause_ns)
+        ):
             other_start = _if_right(tagged_ns, start_ns, "metadata")
             raise _not_in_a_row(earlier, later, pause_ns, "metadata", other_start)
     return _with_steps(files, tagged_ns, start_ns, "metadata") or dated

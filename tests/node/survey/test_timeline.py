@@ -191,6 +191,10 @@ REFUSALS = {
         SEVEN,
         [video(f"{n}.mp4", 65, created=f"11:2{n}:00") for n in range(2)],
     ),
+    "280 s before the end of .*north.mp4": (
+        SEVEN,
+        [video("north.mp4", 300, created="05:00:00"), video("south.mp4", 300, created="05:00:20")],
+    ),
     "70 s before the end of": (
         SEVEN,
         [video(f"{n}.mp4", created=f"11:2{1 - n}:00") for n in range(2)],
