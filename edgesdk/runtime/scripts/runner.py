@@ -15,7 +15,6 @@ import resource
 import runpy
 import struct
 import sys
-import threading
 import time
 import traceback
 from collections.abc import Mapping
@@ -26,7 +25,6 @@ from edgesdk.support.images.opencv import missing_class_message
 MEMORY_BYTES = 2 << 30
 _MAX_THREADS = 64
 _MAX_OPEN_FILES = 256
-_RELEASED_SLEEP_S = 0.01  # keeps a loop of sleeps from using a whole core
 _MAX_IMAGE_NAME = 50  # leaves room for a number, where file names are cut
 _MAX_BYTES_BEFORE_IMAGE = 5 << 20  # a larger result than 8 MB would restart the script
 
@@ -187,13 +185,11 @@ def _filter_system_calls(numbers: _SystemCalls) -> None:
 
 
 def _replace_sleep(camera: Any) -> None:
-    """Shortens the sleeps of a script that has released its video. The frame's result waits for
-    it, and the node's frame rate paces its snapshots anyway."""
+    """Keeps a snapshot's result from waiting for a script that sleeps until its next one."""
     plain_sleep = time.sleep
 
     def sleep(seconds: Any) -> None:
-        is_awaited = camera.is_released() and threading.current_thread() is threading.main_thread()
-        plain_sleep(min(seconds, _RELEASED_SLEEP_S) if is_awaited else seconds)
+        plain_sleep(camera.shortened_sleep(seconds))
 
     time.sleep = sleep
 

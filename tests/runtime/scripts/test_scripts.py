@@ -100,10 +100,18 @@ def test_a_script_may_pause_before_it_opens_its_video_again(tmp_path: Path) -> N
 SNAPSHOT = "import time, threading\nvideo.read()\ncamera.save(seen=1)\nvideo.release()\n"
 
 
-@pytest.mark.parametrize("pause", ["time.sleep(600)", "threading.Event().wait()"])
+@pytest.mark.parametrize(
+    "pause", ["time.sleep(600)", "while True: time.sleep(1)", "threading.Event().wait()"]
+)
 def test_a_script_that_polls_with_long_pauses_starts_anew(tmp_path: Path, pause: str) -> None:
     look = looker(write(tmp_path, SNAPSHOT + pause))
     assert [look()["seen"] for _ in range(2)] == [1, 1]
+
+
+def test_a_script_may_sleep_for_its_other_threads(tmp_path: Path) -> None:
+    body = "threading.Thread(target=threading.Event().wait, daemon=True).start()\n"
+    body += "start = time.monotonic()\ntime.sleep(1)\ncamera.save(s=time.monotonic() - start)"
+    assert looker(write(tmp_path, SNAPSHOT + body))()["s"] >= 1
 
 
 def test_a_script_that_fails_after_a_long_pause_has_failed(tmp_path: Path) -> None:
