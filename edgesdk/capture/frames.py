@@ -135,11 +135,15 @@ class Silent(CaptureError):
 
 
 class CameraRefusal(CaptureError):
-    """The camera responded but refused the stream. *status* is the HTTP or RTSP status code."""
+    """The camera responded but refused the stream. *status* is the HTTP or RTSP status code.
 
-    def __init__(self, message: str, status: int) -> None:
+    *logins* is 2 if it has refused the password both as Digest and as Basic credentials.
+    """
+
+    def __init__(self, message: str, status: int, logins: int = 1) -> None:
         super().__init__(message)
         self.status = status
+        self.logins = logins
 
 
 class TcpRefusal(CameraRefusal):

@@ -70,6 +70,7 @@ class CaptureSupervisor:
 
     Attributes:
         inlets: The inlet of each ``client:`` source, by camera name. Replaced, never mutated.
+        logins: Lets the workers of one account take turns.
     """
 
     def __init__(self, *, on_state: Callable[[str, CameraStatus], None] | None = None) -> None:
@@ -78,7 +79,7 @@ class CaptureSupervisor:
         self._cameras: dict[str, SupervisedCamera] = {}
         self._queued_calls: list[Callable[[], None]] = []  # for the supervisor's thread
         self._closing = False
-        self._logins = LoginTable()
+        self.logins = LoginTable()
 
         selector = selectors.DefaultSelector()
         self._services = CaptureServices(on_state, self._all_cameras, selector, ForkServer())
@@ -138,7 +139,7 @@ class CaptureSupervisor:
             "incarnations_before": incarnations_before,
             "copy": copy,
             "min_slots": min_slots,
-            "logins": self._logins.path,
+            "logins": self.logins.path,
         }
         services = self._services
         camera: SupervisedCamera
@@ -360,7 +361,7 @@ class CaptureSupervisor:
         self._services.fork_server.close()
         self._services.selector.close()
         self._ring_announcer.close()
-        self._logins.close()
+        self.logins.close()
         with self._lock:
             os.close(self._wake_read)
             os.close(self._wake_write)

@@ -10,6 +10,9 @@ from edgesdk.capture.network import shared_login
 from edgesdk.capture.network.shared_login import LoginTable, SharedLogin
 from edgesdk.capture.policies.logins import AccountState
 from edgesdk.capture.policies.reconnection import ReconnectionDelays
+from edgesdk.site.sharing.accounts import SharedAccounts, shut_out_peers
+from edgesdk.site.sharing.claims import ClaimState
+from edgesdk.site.sharing.failover import PeerClaim
 
 
 class _Waits(Exception):
@@ -24,6 +27,7 @@ class Recorder:
     """A mock of a recorder's channels and of the workers that read them, on a simulated clock."""
 
     def __init__(self, table, monkeypatch, channels):
+        self.table = table
         self.now_s = 1000.0
         monkeypatch.setattr(shared_login.time, "monotonic", lambda: self.now_s)
         urls = (f"rtsp://me:word@nvr.invalid/{number}" for number in range(channels))
@@ -107,3 +111,35 @@ def test_channels_that_all_drop_after_a_change_of_the_password_add_one_login(rec
 def test_the_others_wait_for_a_refusal_that_takes_seconds():
     account = AccountState()
     assert [account.take_turn(1, 100.0), account.take_turn(2, 104.0)] == ["go", "wait"]
+
+
+def test_an_attempt_with_two_schemes_uses_up_two_logins():
+    account = AccountState()
+    attempts_s = []
+    for now_s in range(100, 1900):
+        if account.take_turn(1, now_s) == "go":
+            attempts_s.append(now_s)
+            account.note_refusal(1, now_s, logins=2)
+    assert attempts_s == [100, 181]
+
+
+@pytest.mark.parametrize(("peer", "logins"), [("z", 3), ("a", 1)])
+def test_two_nodes_with_channels_of_one_recorder_share_its_four_logins(recorder, peer, logins):
+    accounts = SharedAccounts("m", recorder.table)
+    sources = {name: parse_source(f"rtsp://me:word@nvr.invalid/{name}") for name in "01"}
+    refused = PeerClaim(ClaimState.RUNNING, 0, 0, is_refused=True)
+    recorder.refused = set(range(8))
+    recorder.run(2)
+    accounts.update(sources, {"0": {}, "1": {peer: refused}})
+    recorder.run(600)
+    assert len(recorder.refusals_s) == logins
+
+    recorder.refused = set()
+    accounts.update(sources, {"0": {}, "1": {peer: refused._replace(is_refused=False)}})
+    recorder.run(2)
+    assert not recorder.due_s
+
+
+def test_a_peer_that_lacks_the_right_to_one_channel_is_not_shut_out():
+    running = PeerClaim(ClaimState.RUNNING, 0, 0)
+    assert not shut_out_peers([{"a": running}, {"a": running._replace(is_refused=True)}])

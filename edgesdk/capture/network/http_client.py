@@ -101,19 +101,22 @@ class CameraClient:
         response = self._get_with_redirects(target, headers)
 
         login = self._login
+        logins = 1
         if login is not None and needs_login(response) and _may_switch_scheme(login, response):
             response.close()
+            has_sent_password = "Authorization" in response.request.headers
             login.uses_basic = not login.uses_basic
             response = self._get_with_redirects(target, headers)
             if needs_login(response):  # the other scheme is no better
                 login.uses_basic = not login.uses_basic
+                logins += has_sent_password and "Authorization" in response.request.headers
 
         self._raise_if_withheld(response)
         if response.is_success:
             return response
         response.close()
         message = f"the server responded: {self._describe_refusal(response)}"
-        raise CameraRefusal(message, response.status_code)
+        raise CameraRefusal(message, response.status_code, logins)
 
     def _raise_if_withheld(self, response: httpx.Response) -> None:
         """Raises CaptureError with the remedy if only Basic credentials could have helped."""

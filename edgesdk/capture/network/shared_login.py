@@ -16,7 +16,6 @@ import msgspec
 
 from edgesdk.capture.frames import CameraRefusal
 from edgesdk.capture.policies.logins import AccountState
-from edgesdk.capture.policies.reconnection import status_of
 from edgesdk.capture.source import Source
 from edgesdk.capture.status import WRONG_LOGIN
 from edgesdk.support.files import memory_file
@@ -28,6 +27,13 @@ _REFUSED_POLL_S = 0.25
 _Connection = TypeVar("_Connection")
 
 
+def account_key(source: Source) -> str:
+    """Returns a digest of the host, port, user and password of *source*; empty without a login."""
+    if source.is_network_camera and (url := split_url(source.location)).password:
+        return hashlib.sha256(url.netloc.removesuffix(":554").encode()).hexdigest()
+    return ""
+
+
 class LoginTable:
     """Owns the file, which has no name, and so ends with its process. Workers open its *path*."""
 
@@ -35,6 +41,11 @@ class LoginTable:
         self._descriptor = memory_file("edgesdk-logins")
         os.fchmod(self._descriptor, 0o600)
         self.path = f"/proc/{os.getpid()}/fd/{self._descriptor}"
+
+    def note_peers(self, key: str, peers: int, *, is_following: bool) -> None:
+        """Calls :meth:`AccountState.note_peers` for the account with that :func:`account_key`."""
+        with _account(self.path, key) as account:
+            account.note_peers(peers, is_following=is_following)
 
     def close(self) -> None:
         os.close(self._descriptor)
@@ -51,10 +62,8 @@ class SharedLogin:
         self._stream = secrets.randbits(32) + 1
         self._is_denied_alone = False  # as a channel for which the account has no right
         self._was_connected = False
-        self._table = self._key = ""
-        if source.is_network_camera and (url := split_url(source.location)).password:
-            self._table = table
-            self._key = hashlib.sha256(url.netloc.removesuffix(":554").encode()).hexdigest()
+        self._key = account_key(source)
+        self._table = table if self._key else ""
 
     def connect(
         self,
@@ -66,7 +75,7 @@ class SharedLogin:
         another stream, it calls *report_refusal* once."""
         has_reported = False
         while not self._is_denied_alone:
-            with self._account() as account:
+            with _account(self._table, self._key) as account:
                 if self._was_connected:
                     self._was_connected = False
                     account.note_drop(time.monotonic())
@@ -87,34 +96,35 @@ class SharedLogin:
             raise
         self._is_denied_alone = False
         self._was_connected = True
-        with self._account() as account:
+        with _account(self._table, self._key) as account:
             account.note_success(time.monotonic())
         return connection
 
     def _note_error(self, error: Exception, began_s: float) -> None:
-        with self._account() as account:
-            if status_of(error) != HTTPStatus.UNAUTHORIZED:
+        with _account(self._table, self._key) as account:
+            if not isinstance(error, CameraRefusal) or error.status != HTTPStatus.UNAUTHORIZED:
                 account.note_failure(began_s)
             elif self._is_denied_alone or account.has_accepted_at(began_s):
                 self._is_denied_alone = True
             else:
-                account.note_refusal(self._stream, time.monotonic())
+                account.note_refusal(self._stream, time.monotonic(), error.logins)
 
-    @contextmanager
-    def _account(self) -> Iterator[AccountState]:
-        """Yields the state under the table's lock, and stores it afterwards."""
-        file = None
-        with suppress(OSError):  # a program may keep other processes from opening its files
-            file = open(self._table, "r+b")  # noqa: SIM115
-        if file is None:
-            yield AccountState()
-            return
-        with file:
-            fcntl.flock(file, fcntl.LOCK_EX)
-            accounts: dict[str, AccountState] = {}
-            with suppress(msgspec.DecodeError):  # it is new, or its last writer was killed
-                accounts = msgspec.json.decode(file.read(), type=dict[str, AccountState])
-            yield accounts.setdefault(self._key, AccountState())
-            file.seek(0)
-            file.write(msgspec.json.encode(accounts))
-            file.truncate()
+
+@contextmanager
+def _account(table: str, key: str) -> Iterator[AccountState]:
+    """Yields the state under the table's lock, and stores it afterwards."""
+    file = None
+    with suppress(OSError):  # a program may keep other processes from opening its files
+        file = open(table, "r+b")  # noqa: SIM115
+    if file is None:
+        yield AccountState()
+        return
+    with file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        accounts: dict[str, AccountState] = {}
+        with suppress(msgspec.DecodeError):  # it is new, or its last writer was killed
+            accounts = msgspec.json.decode(file.read(), type=dict[str, AccountState])
+        yield accounts.setdefault(key, AccountState())
+        file.seek(0)
+        file.write(msgspec.json.encode(accounts))
+        file.truncate()

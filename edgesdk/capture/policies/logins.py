@@ -39,6 +39,8 @@ class AccountState(msgspec.Struct):
         refusals: Their number since a login has succeeded.
         refused_stream: The stream that has had the last of them.
         has_extra_trial: Whether :meth:`note_drop` may still end a pause.
+        peers: The other nodes that the camera refuses too. Each has used up a login.
+        is_following: One of them makes the further logins for all.
     """
 
     open_from_s: float = -_OPEN_S
@@ -48,6 +50,15 @@ class AccountState(msgspec.Struct):
     refusals: int = 0
     refused_stream: int = 0
     has_extra_trial: bool = True
+    peers: int = 0
+    is_following: bool = False
+
+    def note_peers(self, peers: int, *, is_following: bool) -> None:
+        """Takes the other nodes that are refused now, which may lengthen or end the pause."""
+        self.peers = peers
+        self.is_following = is_following
+        if self.refusals:
+            self._pause()
 
     def take_turn(self, stream: int, now_s: float) -> Turn:
         """Returns whether *stream* may connect, or why not. That may begin a trial."""
@@ -82,10 +93,15 @@ class AccountState(msgspec.Struct):
         """Returns whether a login has just succeeded."""
         return now_s < self.accepted_s + _OPEN_S
 
-    def note_refusal(self, stream: int, now_s: float) -> None:
+    def note_refusal(self, stream: int, now_s: float, logins: int = 1) -> None:
+        """Takes a refused attempt, in which the password was sent *logins* times."""
         self.open_from_s = -_OPEN_S
         if now_s >= self.paused_until_s:  # or else it is of the same round
-            self.refusals += 1
+            self.refusals += 2 * logins - 1  # the next attempt needs as many spare logins
             self.refused_s = now_s
-            self.paused_until_s = now_s + pause_after(self.refusals)
             self.refused_stream = stream
+            self._pause()
+
+    def _pause(self) -> None:
+        pause_s = _PAUSES_S[-1] if self.is_following else pause_after(self.refusals + self.peers)
+        self.paused_until_s = self.refused_s + pause_s

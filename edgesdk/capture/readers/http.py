@@ -272,7 +272,7 @@ class HttpReader:
         """Returns *problem*, a message or an error whose type is kept, with the redacted source."""
         text = f"{self._source.redacted}: {self._source.conceal(str(problem))}"
         if isinstance(problem, CameraRefusal):
-            return CameraRefusal(text, problem.status)
+            return CameraRefusal(text, problem.status, problem.logins)
         if isinstance(problem, CaptureError):
             return type(problem)(text, cause=problem.cause)
         return CaptureError(text)

@@ -73,6 +73,8 @@ def open_relayed_rtsp(source: Source, open_source: Callable[[Source], T]) -> T:
                 message = source.conceal(REDIRECTED_ADVICE.format(url))
                 raise CameraRefusal(f"{source.redacted}: {message}", 401) from None
             else:
+                if isinstance(error, CameraRefusal) and relay.uses_basic and relay.saw_digest:
+                    error.logins = 2
                 error.args = (source.conceal(str(error)),)
                 raise
 

@@ -19,6 +19,7 @@ from edgesdk.errors import EdgeError, UsageError
 from edgesdk.runtime.accounting.problem_log import NODE_PREFIX, ProblemEntry, ProblemLog
 from edgesdk.runtime.accounting.totals import Total, TotalName
 from edgesdk.runtime.service import NodeService
+from edgesdk.site.sharing.accounts import SharedAccounts
 from edgesdk.site.sharing.announcer import Announcer
 from edgesdk.site.sharing.claims import (
     Announcement,
@@ -84,6 +85,7 @@ class CameraSharing(NodeService):
         self._lock = threading.Lock()
         self._coordinator = Coordinator(member.credentials.node_id, loop_time_ns())
         self._clocks = ClockComparison(member.credentials.node_id)
+        self._accounts = SharedAccounts(member.credentials.node_id, node.supervisor.logins)
         self._meter = CostMeter(node)
         self._switcher = CameraSwitcher(node)
         self._listed_nodes: set[str] = set()
@@ -233,6 +235,9 @@ class CameraSharing(NodeService):
             self._meter.poll(frame_clock_ns)
             coordinator.step(self._streaming_cameras(), now_ns, self._own_fitness())
             coordinator.spread(self._meter.measured, now_ns)
+
+        claims = {camera: coordinator.claims_on(camera, now_ns) for camera in coordinator.roles}
+        self._accounts.update(self._node.spec.sources, claims)
 
         # The reports come before cameras close.
         self.reports.update(
