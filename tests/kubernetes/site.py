@@ -144,11 +144,13 @@ class Results:
 
     def assert_unbroken(self, camera):
         """No frame was reported twice, no result was lost, and the state was never reset."""
-        frames, analysed = self.tallies(camera, "frame"), self.tallies(camera, "analysed")
+        outputs = [record["outputs"] for record in self.of(camera)]  # once, since the file grows
+        frames = [output["tally"]["frame"] for output in outputs]
+        analysed = [output["tally"]["analysed"] for output in outputs]
         assert frames == sorted(set(frames))
         assert analysed == list(range(1, len(analysed) + 1))
         seen = {k for n in frames for k in range(max(0, n // 10 - 9), n // 10 + 1)}
-        assert self.of(camera)[-1]["outputs"]["count"]["total"] == len(seen)
+        assert outputs[-1]["count"]["total"] == len(seen)
 
 
 def wait_for_move(namespace, results, camera, machine):
