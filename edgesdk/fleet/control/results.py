@@ -15,12 +15,12 @@ from edgesdk.errors import EdgeError, PeerError, ProviderError, SinkError
 from edgesdk.fleet.control.state import ManagedStream
 from edgesdk.fleet.providers.interface import Ask, Host, Provider
 from edgesdk.runtime.accounting.ledger import key_of, read_tail
-from edgesdk.runtime.scripts.reasons import LAST_ERROR_PREFIX
 from edgesdk.sinks.jobs import ResultBatch
 from edgesdk.sinks.jsonl import JsonLinesSink
 from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.node_requests import fan_out
 from edgesdk.support.records import ResultRecord
+from edgesdk.support.script_errors import LAST_ERROR_PREFIX
 
 log = logging.getLogger(__name__)
 

@@ -31,9 +31,9 @@ from edgesdk.camera import LENGTH, SOCKET, FrameHeader, ScriptAnswer
 from edgesdk.capture.jpeg import DamagedJpeg, read_header
 from edgesdk.errors import ProgramError
 from edgesdk.inference.host import helpers
-from edgesdk.runtime.scripts.reasons import LAST_ERROR_PREFIX
 from edgesdk.support.child import OwnerProcess, is_bundled
 from edgesdk.support.records import is_image
+from edgesdk.support.script_errors import LAST_ERROR_PREFIX
 
 FRAME_S = 10.0
 START_S = 60.0
