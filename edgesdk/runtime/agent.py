@@ -320,7 +320,7 @@ class Agent:
         The job's cameras stay paused for a minute, in which its manager must remove it. Any other
         application is left alone. Raises ConfigError if *document* is malformed.
         """
-        from edgesdk.runtime.scripts.ending import end_scripts  # its sandbox is rarely needed
+        from edgesdk.runtime.management.script_ending import end_scripts  # rarely needed
 
         job = read_body(document, _Results, ConfigError, "malformed request").job
         app = self.assignments.apps.get(job)

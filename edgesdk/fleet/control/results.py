@@ -19,8 +19,8 @@ from edgesdk.sinks.jobs import ResultBatch
 from edgesdk.sinks.jsonl import JsonLinesSink
 from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.node_requests import fan_out
+from edgesdk.support.problems.script_errors import LAST_ERROR_PREFIX
 from edgesdk.support.records import ResultRecord
-from edgesdk.support.script_errors import LAST_ERROR_PREFIX
 
 log = logging.getLogger(__name__)
 

@@ -32,8 +32,8 @@ from edgesdk.capture.jpeg import DamagedJpeg, read_header
 from edgesdk.errors import ProgramError
 from edgesdk.inference.host import helpers
 from edgesdk.support.child import OwnerProcess, is_bundled
+from edgesdk.support.problems.script_errors import LAST_ERROR_PREFIX
 from edgesdk.support.records import is_image
-from edgesdk.support.script_errors import LAST_ERROR_PREFIX
 
 FRAME_S = 10.0
 START_S = 60.0

@@ -15,8 +15,8 @@ from typing import NamedTuple
 from edgesdk.capture import parse_source
 from edgesdk.capture.network.reachability import UNREACHABLE
 from edgesdk.errors import EdgeError
+from edgesdk.support.problems.script_errors import is_script_error
 from edgesdk.support.redaction import redact
-from edgesdk.support.script_errors import is_script_error
 
 __all__ = ["LOCAL", "Reasons", "camera_error", "without_addresses"]
 

@@ -7,7 +7,7 @@ import sqlite3
 from edgesdk.fleet.portal.jobs.process import JobProcess
 from edgesdk.fleet.portal.jobs.results import MIN_GAP_S, failures, newest
 from edgesdk.support.durations import format_seconds
-from edgesdk.support.script_errors import last_error
+from edgesdk.support.problems.script_errors import last_error
 
 _LOG_BYTES = 64 << 10
 

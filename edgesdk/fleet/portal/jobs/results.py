@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 
 from edgesdk.support.files import GrowingFile
-from edgesdk.support.script_errors import is_script_error
+from edgesdk.support.problems.script_errors import is_script_error
 from edgesdk.support.web.spreadsheet import csv_chunks
 
 __all__ = [

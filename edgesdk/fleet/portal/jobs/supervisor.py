@@ -42,8 +42,8 @@ from edgesdk.fleet.portal.jobs.rows import (
 from edgesdk.fleet.portal.programs import Programs
 from edgesdk.planner.prices import builtin_prices
 from edgesdk.support.background import BackgroundLoop, loop_time
+from edgesdk.support.problems.script_errors import has_given_up, is_script_error
 from edgesdk.support.redaction import redact
-from edgesdk.support.script_errors import has_given_up, is_script_error
 
 __all__ = ["ACTIVE", "Jobs", "NewJob", "described"]
 
