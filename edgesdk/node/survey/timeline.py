@@ -225,7 +225,7 @@ def _in_a_row(files: Sequence[ProbedFile], start_ns: int) -> list[DatedFile]:
         return _with_steps(files, named_ns, start_ns, "name") or dated
 
     tagged_ns = _tagged_starts(files)
-    may_be_exports = (tagged_ns[0] or 0) >= start_ns + _ZONE_STEP_NS  # they follow the filming
+    may_be_exports = _is_after_filming((tagged_ns[0] or 0) - start_ns)
     for earlier, later, pause_ns in _pauses(files, tagged_ns):
         if abs(pause_ns) > TOLERANCE_NS and not (
             may_be_exports and _is_of_one_export(earlier, pause_ns)
@@ -238,6 +238,12 @@ def _in_a_row(files: Sequence[ProbedFile], start_ns: int) -> list[DatedFile]:
 def _if_right(starts_ns: Sequence[int | None], start_ns: int, evidence: Evidence) -> str:
     """Returns *evidence* if its clock agrees with the user's *start_ns*, and otherwise nothing."""
     return evidence if abs((starts_ns[0] or 0) - start_ns) < _ZONE_STEP_NS else ""
+
+
+def _is_after_filming(delay_ns: int) -> bool:
+    """Returns whether a tag is later than its file's start, and not just in another time zone."""
+    is_zone = (delay_ns + _NAME_AND_TAG_NS) % _ZONE_STEP_NS <= 2 * _NAME_AND_TAG_NS
+    return delay_ns > _ZONE_STEP_NS and not is_zone
 
 
 def _is_of_one_export(earlier: ProbedFile, pause_ns: int) -> bool:

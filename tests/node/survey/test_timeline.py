@@ -195,6 +195,10 @@ REFUSALS = {
         SEVEN,
         [video("north.mp4", 300, created="05:00:00"), video("south.mp4", 300, created="05:00:20")],
     ),
+    "270 s before the end of": (
+        SEVEN,
+        [video("north.mp4", 300, created="07:00:00"), video("south.mp4", 300, created="07:00:30")],
+    ),
     "70 s before the end of": (
         SEVEN,
         [video(f"{n}.mp4", created=f"11:2{1 - n}:00") for n in range(2)],
