@@ -44,7 +44,8 @@ LENGTH = struct.Struct("<I")
 # for that, but must be sent before the node's 10 s are over.
 _LAST_ANSWER_S = 8.0
 _LATE_RELEASE_S = 1.5  # more for a script that was slow before its release()
-_SHORT_SLEEP_S = 0.01  # keeps a loop of sleeps from using a whole core
+_SHORT_SLEEP_S = 0.001  # keeps a loop of sleeps from using a whole core
+_MAX_SLEEPS = 300  # enough for a countdown of five minutes
 _SLEEP_FOR_THREADS_S = 2.0  # a script may sleep to let its other threads finish
 _TIMER_NAME = "released video"
 
@@ -80,7 +81,7 @@ class Video:
         self._fields: dict[str, Any] = {}
         self._received_s = time.monotonic()
         self._release_timer: threading.Timer | None = None  # while it is released
-        self._slept_s = 0.0  # what the script has asked for since the release
+        self._sleeps = 0  # since the release
         self._finishing = threading.RLock()
 
     @property
@@ -159,7 +160,7 @@ class Video:
             timer = threading.Timer(delay_s, lambda: self._exit_if_released(timer))
             timer.daemon = True
             timer.name = _TIMER_NAME
-            self._slept_s = 0.0
+            self._sleeps = 0
             self._release_timer = timer
             if self._header is not None:  # before its first frame, the node waits much longer
                 timer.start()
@@ -286,9 +287,9 @@ def shortened_sleep(seconds: float) -> float:
     is_main = threading.current_thread() is threading.main_thread()
     if video is None or video._release_timer is None or not is_main:
         return seconds
-    if video._slept_s >= _LAST_ANSWER_S and video._header is not None:
+    video._sleeps += 1
+    if video._sleeps > _MAX_SLEEPS and video._header is not None:
         video._exit_if_released(video._release_timer)
-    video._slept_s += seconds
 
     threads = [thread for thread in threading.enumerate() if thread.name != _TIMER_NAME]
     return min(seconds, _SLEEP_FOR_THREADS_S if len(threads) > 1 else _SHORT_SLEEP_S)

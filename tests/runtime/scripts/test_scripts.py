@@ -116,7 +116,7 @@ def test_a_script_may_sleep_for_its_other_threads(tmp_path: Path) -> None:
 
 def test_a_script_that_fails_after_a_long_pause_has_failed(tmp_path: Path) -> None:
     with pytest.raises(ProgramError, match="division by zero"):
-        looker(write(tmp_path, f"{SNAPSHOT}time.sleep(600)\n1 / 0"))()
+        looker(write(tmp_path, f"{SNAPSHOT}for _ in range(60): time.sleep(10)\n1 / 0"))()
 
 
 def test_a_reopened_video_grabs_every_frame(tmp_path: Path) -> None:
