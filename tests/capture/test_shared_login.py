@@ -130,13 +130,25 @@ def test_two_nodes_with_channels_of_one_recorder_share_its_four_logins(recorder,
     refused = PeerClaim(ClaimState.RUNNING, 0, 0, is_refused=True)
     recorder.refused = set(range(8))
     recorder.run(2)
-    accounts.update(sources, {"0": {}, "1": {peer: refused}})
-    recorder.run(600)
+    accounts.update(sources, {"0": {}, "1": {peer: refused}}, edited=sources)
+    recorder.run(1900)
     assert len(recorder.refusals_s) == logins
 
     recorder.refused = set()
-    accounts.update(sources, {"0": {}, "1": {peer: refused._replace(is_refused=False)}})
+    accounts.update(sources, {"0": {}, "1": {peer: refused._replace(is_refused=False)}}, sources)
     recorder.run(2)
+    assert not recorder.due_s
+
+
+@pytest.mark.parametrize("peers", ["a", "abcde"])
+def test_a_right_password_is_soon_tried_again_whatever_the_peers_have(recorder, peers):
+    sources = {name: parse_source(f"rtsp://me:word@nvr.invalid/{name}") for name in "01"}
+    refused = dict.fromkeys(peers, PeerClaim(ClaimState.RUNNING, 0, 0, is_refused=True))
+    recorder.refused = set(range(8))
+    recorder.run(2)
+    recorder.refused = set()
+    SharedAccounts("m", recorder.table).update(sources, {"0": {}, "1": refused}, edited=())
+    recorder.run(85)
     assert not recorder.due_s
 
 

@@ -19,6 +19,7 @@ _OUTLASTED_S = 10.0  # a connection that drops sooner after a refusal has droppe
 # Cameras lock an account at the fifth wrong password in a row, and forget them after half an hour
 # without one. The first four logins span two minutes, since a booting camera may refuse them all.
 _PAUSES_S = (5.0, 30.0, 80.0, 1830.0)
+_FOLLOWING_S = 1e9  # until the peers change; JSON has no infinity
 
 Turn = Literal["go", "wait", "refused"]
 
@@ -36,7 +37,8 @@ class AccountState(msgspec.Struct):
         accepted_s: When a login has last succeeded.
         paused_until_s: When the pause after the last refusal ends.
         refused_s: When that refusal was.
-        refusals: Their number since a login has succeeded.
+        attempts: The refused ones since a login has succeeded.
+        refusals: The logins that they have used up.
         refused_stream: The stream that has had the last of them.
         has_extra_trial: Whether :meth:`note_drop` may still end a pause.
         peers: The other nodes that the camera refuses too. Each has used up a login.
@@ -47,6 +49,7 @@ class AccountState(msgspec.Struct):
     accepted_s: float = -_OPEN_S
     paused_until_s: float = 0.0
     refused_s: float = 0.0
+    attempts: int = 0
     refusals: int = 0
     refused_stream: int = 0
     has_extra_trial: bool = True
@@ -80,7 +83,7 @@ class AccountState(msgspec.Struct):
     def note_success(self, now_s: float) -> None:
         self.open_from_s = self.accepted_s = now_s
         self.paused_until_s = 0.0
-        self.refusals = 0
+        self.attempts = self.refusals = 0
         self.has_extra_trial = True
 
     def note_failure(self, began_s: float) -> None:
@@ -97,11 +100,15 @@ class AccountState(msgspec.Struct):
         """Takes a refused attempt, in which the password was sent *logins* times."""
         self.open_from_s = -_OPEN_S
         if now_s >= self.paused_until_s:  # or else it is of the same round
+            self.attempts += 1
             self.refusals += 2 * logins - 1  # the next attempt needs as many spare logins
             self.refused_s = now_s
             self.refused_stream = stream
             self._pause()
 
     def _pause(self) -> None:
-        pause_s = _PAUSES_S[-1] if self.is_following else pause_after(self.refusals + self.peers)
+        spent = self.refusals + self.peers
+        if self.attempts == 1:  # one more tells a recorder that boots from a wrong password
+            spent = min(spent, len(_PAUSES_S) - 1)
+        pause_s = _FOLLOWING_S if self.is_following else pause_after(spent)
         self.paused_until_s = self.refused_s + pause_s

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 
 from edgesdk.capture.network.shared_login import LoginTable, account_key
 from edgesdk.capture.source import Source
 from edgesdk.site.sharing.claims import ClaimState
 from edgesdk.site.sharing.failover import PeerClaim
+
+_NO_PEERS = 0, False
 
 
 def shut_out_peers(channels: Iterable[Mapping[str, PeerClaim]]) -> set[str]:
@@ -31,26 +33,33 @@ class SharedAccounts:
     def __init__(self, node: str, logins: LoginTable) -> None:
         self._node = node
         self._logins = logins
-        self._peers: dict[str, set[str]] = {}  # by account, if it has any
+        self._noted: dict[str, tuple[int, bool]] = {}  # what the table has been told, by account
 
     def update(
-        self, sources: Mapping[str, Source], claims: Mapping[str, Mapping[str, PeerClaim]]
+        self,
+        sources: Mapping[str, Source],
+        claims: Mapping[str, Mapping[str, PeerClaim]],
+        edited: Container[str],
     ) -> None:
-        """Takes the *sources* of this node's cameras, and the peers' *claims* by camera."""
-        channels: dict[str, list[Mapping[str, PeerClaim]]] = {}
+        """Takes the *sources* of this node's cameras, and the peers' *claims* by camera.
+
+        The *edited* cameras have an editor. Only for these do all nodes have the same password.
+        """
+        channels: dict[str, list[str]] = {}
         if any(claim.is_refused for by_node in claims.values() for claim in by_node.values()):
             for camera in claims.keys() & sources.keys():
-                channels.setdefault(account_key(sources[camera]), []).append(claims[camera])
+                channels.setdefault(account_key(sources[camera]), []).append(camera)
 
-        # The nodes of a single camera take turns by their roles, and may have other passwords.
-        current = {
-            key: shut_out_peers(claimed)
-            for key, claimed in channels.items()
-            if key and len(claimed) > 1
-        }
-        for key in current.keys() | self._peers.keys():
-            peers = current.get(key, set())
-            if peers != self._peers.get(key, set()):
-                is_following = any(peer < self._node for peer in peers)
-                self._logins.note_peers(key, len(peers), is_following=is_following)
-        self._peers = current
+        current = {}
+        for key, cameras in channels.items():
+            if key and len(cameras) > 1:  # the nodes of a single camera take turns by their roles
+                peers = shut_out_peers(claims[camera] for camera in cameras)
+                has_one_password = all(camera in edited for camera in cameras)
+                is_following = has_one_password and any(peer < self._node for peer in peers)
+                current[key] = len(peers), is_following
+
+        for key in current.keys() | self._noted.keys():
+            count, is_following = current.get(key, _NO_PEERS)
+            if (count, is_following) != self._noted.get(key, _NO_PEERS):
+                self._logins.note_peers(key, count, is_following=is_following)
+        self._noted = current

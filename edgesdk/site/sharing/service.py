@@ -237,7 +237,7 @@ class CameraSharing(NodeService):
             coordinator.spread(self._meter.measured, now_ns)
 
         claims = {camera: coordinator.claims_on(camera, now_ns) for camera in coordinator.roles}
-        self._accounts.update(self._node.spec.sources, claims)
+        self._accounts.update(self._node.spec.sources, claims, spares)
 
         # The reports come before cameras close.
         self.reports.update(
