@@ -225,11 +225,13 @@ def _in_a_row(files: Sequence[ProbedFile], start_ns: int) -> list[DatedFile]:
         return _with_steps(files, named_ns, start_ns, "name") or dated
 
     tagged_ns = _tagged_starts(files)
-    may_be_exports = _is_after_filming((tagged_ns[0] or 0) - start_ns)
+    delay_ns = (tagged_ns[0] or 0) - start_ns
+    is_confirmed = (delay_ns + _NAME_AND_TAG_NS) % _ZONE_STEP_NS <= 2 * _NAME_AND_TAG_NS
+    may_be_exports = delay_ns > _ZONE_STEP_NS and not is_confirmed
     for earlier, later, pause_ns in _pauses(files, tagged_ns):
-        if abs(pause_ns) > TOLERANCE_NS and not (
-            may_be_exports and _is_of_one_export(earlier, pause_ns)
-        ):
+        is_overridden = pause_ns > 0 and not is_confirmed  # by the user's time; see doubts()
+        is_export = may_be_exports and _is_of_one_export(earlier, pause_ns)
+        if abs(pause_ns) > TOLERANCE_NS and not is_overridden and not is_export:
             other_start = _if_right(tagged_ns, start_ns, "metadata")
             raise _not_in_a_row(earlier, later, pause_ns, "metadata", other_start)
     return _with_steps(files, tagged_ns, start_ns, "metadata") or dated
@@ -238,12 +240,6 @@ def _in_a_row(files: Sequence[ProbedFile], start_ns: int) -> list[DatedFile]:
 def _if_right(starts_ns: Sequence[int | None], start_ns: int, evidence: Evidence) -> str:
     """Returns *evidence* if its clock agrees with the user's *start_ns*, and otherwise nothing."""
     return evidence if abs((starts_ns[0] or 0) - start_ns) < _ZONE_STEP_NS else ""
-
-
-def _is_after_filming(delay_ns: int) -> bool:
-    """Returns whether a tag is later than its file's start, and not just in another time zone."""
-    is_zone = (delay_ns + _NAME_AND_TAG_NS) % _ZONE_STEP_NS <= 2 * _NAME_AND_TAG_NS
-    return delay_ns > _ZONE_STEP_NS and not is_zone
 
 
 def _is_of_one_export(earlier: ProbedFile, pause_ns: int) -> bool:
@@ -300,6 +296,19 @@ def _tagged_starts(files: Sequence[ProbedFile]) -> list[int | None]:
         else:
             starts_ns.append(None if time_ns is None else time_ns - delay_ns)
     return starts_ns
+
+
+def doubts(dated: Sequence[DatedFile]) -> list[str]:
+    """Returns a warning if files were placed end to end although their tags have a gap."""
+    files = [one.file for one in dated if one.evidence == "start"]
+    for earlier, later, pause_ns in _pauses(files, _tagged_starts(files)):
+        if pause_ns > TOLERANCE_NS:
+            return [
+                f"by their metadata, {later.name} begins {format_seconds(pause_ns / SECOND)} after "
+                f"the end of {earlier.name}, but they are placed end to end; if that gap is real, "
+                f"use --start metadata, or {_USE_TABLE}"
+            ]
+    return []
 
 
 def _not_in_a_row(

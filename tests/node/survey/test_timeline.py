@@ -11,7 +11,7 @@ from edgesdk.errors import UsageError
 from edgesdk.node.survey.names import filming_order
 from edgesdk.node.survey.stretches import stretches_of
 from edgesdk.node.survey.time_table import read_time_table
-from edgesdk.node.survey.timeline import FRAME_TIME_TAG, timeline
+from edgesdk.node.survey.timeline import FRAME_TIME_TAG, doubts, timeline
 from edgesdk.node.survey.video_file import ProbedFile
 from edgesdk.support.time_units import SECOND
 
@@ -186,7 +186,6 @@ REFUSALS = {
         [video("CH001_20260602070000.mp4", 20), video("CH002_20260602070001.mp4", 20)],
     ),
     "by their metadata, .*GX010124": (SEVEN, GOPRO),
-    "3580 s after the end of [^;]*; give": ("2026-06-01 09:02", GOPRO),
     "5 s before the end of": (
         SEVEN,
         [video(f"{n}.mp4", 65, created=f"11:2{n}:00") for n in range(2)],
@@ -219,7 +218,7 @@ def test_times_that_are_in_doubt_are_refused(problem):
     "names", [("a.mp4", "b.mp4"), ("20260603_101500.mp4", "20260603_101700.mp4")]
 )
 def test_the_user_can_vouch_that_exported_files_have_no_gaps(names):
-    files = [video(name, created=f"11:2{n}:00") for n, name in enumerate(names)]
+    files = [video(name, created=f"11:2{1 - n}:00") for n, name in enumerate(names)]
     with pytest.raises(UsageError, match="add --no-gaps"):
         timeline(files, SEVEN, NOW_NS)
     dated = timeline(files, SEVEN, NOW_NS, has_no_gaps=True)
@@ -270,3 +269,8 @@ def test_a_table_that_leaves_a_time_open_is_refused(tmp_path, text, problem):
     (tmp_path / "times.csv").write_text(text)
     with pytest.raises(UsageError, match=problem):
         read_time_table(tmp_path / "times.csv", ["/x/a.mp4", "/y/a.mp4"])
+
+
+def test_a_start_that_overrides_the_tags_gets_a_warning_about_their_gap():
+    (warning,) = doubts(timeline(GOPRO, "2026-06-02 07:02", NOW_NS))
+    assert "GX010124.MP4 begins 3580 s after" in warning
