@@ -203,11 +203,13 @@ def _ms(value: float | None) -> str:
     return "-" if value is None else f"{value:.0f} ms"
 
 
-def show_node(running: RunningNode, *, duration: float | None, quiet: bool) -> None:
+def show_node(
+    running: RunningNode, *, duration: float | None, is_starting: Callable[[], bool], quiet: bool
+) -> None:
     """Shows a node until it ends, *duration* seconds have passed, or a signal arrives.
 
-    Unless *quiet* is set, standard error gets the progress of files, and a table if it is a
-    terminal.
+    The duration begins anew while the node's program *is_starting*. Unless *quiet* is set, standard
+    error gets the progress of files, and a table if it is a terminal.
     """
     with ExitStack() as stack:
         if running.url:
@@ -224,6 +226,8 @@ def show_node(running: RunningNode, *, duration: float | None, quiet: bool) -> N
 
         end = None if duration is None else time.monotonic() + duration
         while not interrupts.requested.is_set():
+            if duration is not None and is_starting():
+                end = time.monotonic() + duration
             wait_s = _REFRESH_S if end is None else end - time.monotonic()
             if wait_s <= 0 or running.wait(min(wait_s, _REFRESH_S)):
                 break

@@ -67,8 +67,16 @@ def run_live(
             with progress_display(quiet) as show_progress:
                 has_started = in_background(start)
             if has_started:
+                from edgesdk.runtime.scripts.sandbox import is_first_script_starting
+
                 publish_status(started_nodes[0].url)
-                show_node(started_nodes[0], duration=duration, quiet=quiet)
+                # A script starts with its first frame, and may then load a model for a minute.
+                show_node(
+                    started_nodes[0],
+                    duration=duration,
+                    is_starting=is_first_script_starting,
+                    quiet=quiet,
+                )
         finally:
             if started_nodes and not interrupts.left_behind:
                 from edgesdk.runtime.scripts.sandbox import finish_scripts

@@ -47,6 +47,8 @@ groups are the capture time of the last frame in UTC microseconds, and the text.
 
 _log = logging.getLogger(__name__)
 _printing: set[ScriptProcess] = set()  # those that run and keep their output
+_first_start_begun = threading.Event()
+_first_start_over = threading.Event()
 _EXIT_S = 8.0
 _LEVELS = 32
 _PRINTED = 2000  # bytes per frame
@@ -172,6 +174,11 @@ def _printable(output: bytes) -> str:
     return re.sub(r"[^\t\n -~\xa0-\U0010ffff]", "?", text).rstrip()
 
 
+def is_first_script_starting() -> bool:
+    """Returns whether scripts have been started, but none has yet opened its camera or failed."""
+    return _first_start_begun.is_set() and not _first_start_over.is_set()
+
+
 def finish_scripts() -> None:
     """Ends the streams of all scripts that keep their output, and waits until it is logged. Call
     this before the process exits, which would kill them."""
@@ -234,8 +241,13 @@ class ScriptProcess:
         os.close(info_writer)
         self._pid = _child(info_reader)
         helpers.add(self._pid)
-        with self._time_limit(START_S, f"did not start reading its camera within {START_S:g} s"):
-            self.ended = self._answer().ended
+        too_slow = f"did not start reading its camera within {START_S:g} s"
+        _first_start_begun.set()
+        try:
+            with self._time_limit(START_S, too_slow):
+                self.ended = self._answer().ended
+        finally:
+            _first_start_over.set()
         if self.ended:
             self.close()
             raise ProgramError(f"{script.name}: exited without reading a frame")
@@ -301,7 +313,8 @@ class ScriptProcess:
             raise self._error(f"{timeout_message}, and was terminated") from None
         except (OSError, EOFError):
             with contextlib.suppress(subprocess.TimeoutExpired):
-                self._process.wait(2.0)
+                # If finish() has cut a frame short, the script still has its time to exit.
+                self._process.wait(2.0 if self._exit_by is None else _EXIT_S)
             self.close()
             raise self._error(self._last_error()) from None
         except (msgspec.MsgspecError, ValueError, RecursionError, DamagedJpeg) as error:

@@ -168,6 +168,8 @@ SCRIPTS = [
         "    cv2.imwrite(filename='still.jpg', img=frame)\nvideo.release()",
     ),
     ("", f"{SNAPSHOT}\nvideo.release()"),
+    # The sleep stands for a model that loads for longer than the job lasts.
+    ("", f"time.sleep(9)\n{LOOP}    cv2.imwrite('still.jpg', frame)"),
     ("", f"while True:\n    {SNAPSHOT}; video.release(); time.sleep(1); video.open(0)"),
 ]
 

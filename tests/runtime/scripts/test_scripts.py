@@ -6,6 +6,7 @@ import subprocess
 import sys
 import textwrap
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ import pytest
 
 import edgesdk as edge
 from edgesdk import load_application
+from edgesdk.camera import FrameHeader
 from edgesdk.errors import ProgramError
 from edgesdk.inference import host
 from edgesdk.models import ModelRegistry
@@ -223,6 +225,23 @@ def test_a_burst_of_images_or_a_clip_does_not_restart_the_script(tmp_path: Path)
     names = looker(write(tmp_path, body))().keys()
     assert {"clip", "shot", "shot_2"} <= names
     assert not {"clip_2", "shot_12"} & names
+
+
+def test_an_error_counts_if_the_stream_ends_during_a_slow_frame(tmp_path, monkeypatch):
+    monkeypatch.setattr(sandbox, "_EXIT_S", PATIENCE)
+    body = "import time\nvideo.read()\nvideo.read()\nprint('slow')\ntime.sleep(3)\n1 / 0\n"
+    file = write(tmp_path, f"{sandbox.KEEP_OUTPUT.decode()}\n{body}")
+    process = sandbox.ScriptProcess(file, file)
+    header = FrameHeader(1, 1.0, 10.0, 96, 64)
+    process.process_frame(header, IMAGE)
+
+    with ThreadPoolExecutor() as pool:
+        pool.submit(process.process_frame, header, IMAGE)
+        wait_for(lambda: b"slow" in process._stderr_tail, "the slow frame")
+        process.finish()
+    process.join()
+
+    assert process.last_error == "ZeroDivisionError: division by zero"
 
 
 def test_a_script_can_be_finished_while_it_starts(
