@@ -39,6 +39,8 @@ __all__ = ["FrameHeader", "ScriptAnswer", "Video", "open", "save"]
 
 SOCKET = "EDGESDK_CAMERA"
 """The environment variable that holds the file descriptor of the socket to the node."""
+KEEPS_OUTPUT = "EDGESDK_KEEPS_OUTPUT"
+"""The environment variable that is not empty if the node keeps what the script prints."""
 LENGTH = struct.Struct("<I")
 # After release(), a script may save more, fail, or open its video again. Its frame's result waits
 # for that, but must be sent before the node's 10 s are over.
@@ -281,14 +283,15 @@ def shortened_sleep(seconds: float) -> float:
     """Returns how long a script's sleep of *seconds* should last.
 
     While its video is released, the frame's result waits for the script, and the node's frame rate
-    paces its snapshots anyway. One that sleeps on and on waits for a time of day, and is ended.
+    paces its snapshots anyway. One that sleeps on and on waits for the clock. It is ended, so that
+    it gets the next frame, unless the node keeps what it may still print.
     """
     video = _video
     is_main = threading.current_thread() is threading.main_thread()
     if video is None or video._release_timer is None or not is_main:
         return seconds
     video._sleeps += 1
-    if video._sleeps > _MAX_SLEEPS and video._header is not None:
+    if video._sleeps > _MAX_SLEEPS and video._header and not os.environ.get(KEEPS_OUTPUT):
         video._exit_if_released(video._release_timer)
 
     threads = [thread for thread in threading.enumerate() if thread.name != _TIMER_NAME]

@@ -27,7 +27,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 import edgesdk
-from edgesdk.camera import LENGTH, SOCKET, FrameHeader, ScriptAnswer
+from edgesdk.camera import KEEPS_OUTPUT, LENGTH, SOCKET, FrameHeader, ScriptAnswer
 from edgesdk.capture.jpeg import DamagedJpeg, read_header
 from edgesdk.errors import ProgramError
 from edgesdk.inference.host import helpers
@@ -229,7 +229,11 @@ class ScriptProcess:
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
-                env={**_ENVIRONMENT, SOCKET: str(child_end.fileno())},
+                env={
+                    **_ENVIRONMENT,
+                    SOCKET: str(child_end.fileno()),
+                    KEEPS_OUTPUT: "1" if self._keeps_output else "",
+                },
                 start_new_session=True,
             )
             started: Future[None] = Future()
@@ -262,9 +266,9 @@ class ScriptProcess:
             encoded = msgspec.msgpack.encode(header)
             self._socket.sendall(LENGTH.pack(len(encoded)) + encoded)
             self._socket.sendall(np.ascontiguousarray(pixels).data.cast("B"))
+            self._last_frame_us = round(header.utc * 1e6)
             answer = self._answer()
         self.ended = answer.ended
-        self._last_frame_us = round(header.utc * 1e6)
         if self.ended and self._keeps_output:
             self._listener.join(_EXIT_S)  # scripts print their summary after releasing the video
             if self._process.poll():
@@ -312,9 +316,10 @@ class ScriptProcess:
             self.close()
             raise self._error(f"{timeout_message}, and was terminated") from None
         except (OSError, EOFError):
+            # If finish() has cut a frame short, the script still has its time to exit.
+            is_cut_short = self._exit_by is not None and self._last_frame_us
             with contextlib.suppress(subprocess.TimeoutExpired):
-                # If finish() has cut a frame short, the script still has its time to exit.
-                self._process.wait(2.0 if self._exit_by is None else _EXIT_S)
+                self._process.wait(_EXIT_S if is_cut_short else 2.0)
             self.close()
             raise self._error(self._last_error()) from None
         except (msgspec.MsgspecError, ValueError, RecursionError, DamagedJpeg) as error:

@@ -110,6 +110,12 @@ def test_a_script_that_polls_with_long_pauses_starts_anew(tmp_path: Path, pause:
     assert [look()["seen"] for _ in range(2)] == [1, 1]
 
 
+def test_a_script_may_wait_by_the_clock_before_it_prints(tmp_path):
+    wait = "end = time.time() + 1\nwhile time.time() < end: time.sleep(0.1)\nprint('over')"
+    look = looker(write(tmp_path, f"{sandbox.KEEP_OUTPUT.decode()}\n{SNAPSHOT}{wait}"))
+    assert look()["stdout"]["text"] == "over"
+
+
 def test_a_script_may_sleep_for_its_other_threads(tmp_path: Path) -> None:
     body = "threading.Thread(target=threading.Event().wait, daemon=True).start()\n"
     body += "start = time.monotonic()\ntime.sleep(1)\ncamera.save(s=time.monotonic() - start)"
@@ -229,11 +235,10 @@ def test_a_burst_of_images_or_a_clip_does_not_restart_the_script(tmp_path: Path)
 
 def test_an_error_counts_if_the_stream_ends_during_a_slow_frame(tmp_path, monkeypatch):
     monkeypatch.setattr(sandbox, "_EXIT_S", PATIENCE)
-    body = "import time\nvideo.read()\nvideo.read()\nprint('slow')\ntime.sleep(3)\n1 / 0\n"
+    body = "import time\nvideo.read()\nprint('slow')\ntime.sleep(3)\n1 / 0\n"
     file = write(tmp_path, f"{sandbox.KEEP_OUTPUT.decode()}\n{body}")
     process = sandbox.ScriptProcess(file, file)
     header = FrameHeader(1, 1.0, 10.0, 96, 64)
-    process.process_frame(header, IMAGE)
 
     with ThreadPoolExecutor() as pool:
         pool.submit(process.process_frame, header, IMAGE)
