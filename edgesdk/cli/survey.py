@@ -150,7 +150,7 @@ def _add_files(
     from edgesdk.cli.display import progress_display
     from edgesdk.node.survey.probe import find_videos
     from edgesdk.node.survey.time_table import is_time_table, read_time_table
-    from edgesdk.node.survey.timeline import timeline
+    from edgesdk.node.survey.timeline import doubts, timeline
 
     manifest = study.manifest
     if not videos and (start or not manifest.files):
@@ -175,7 +175,11 @@ def _add_files(
         times = read_time_table(Path(start).expanduser(), paths)
     with progress_display(is_quiet) as show_progress:
         files = study.read_files(sources, show_progress)
-    study.add(timeline(files, times, time.time_ns(), has_no_gaps=has_no_gaps))
+    dated = timeline(files, times, time.time_ns(), has_no_gaps=has_no_gaps)
+    study.add(dated)
+    if not has_no_gaps:
+        for doubt in doubts(dated):
+            print(f"warning: {doubt}", file=sys.stderr)
 
 
 def _check_step(study: Study, step: str | None) -> None:

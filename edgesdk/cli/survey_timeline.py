@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 from edgesdk.cli.display import print_table
 from edgesdk.node.survey.stretches import stretches_of
 from edgesdk.node.survey.time_table import COLUMNS
-from edgesdk.node.survey.timeline import DatedFile, doubts
+from edgesdk.node.survey.timeline import DatedFile
 from edgesdk.support.durations import format_count, format_seconds, format_time
 from edgesdk.support.records import print_line
 from edgesdk.support.time_units import MINUTE, SECOND
@@ -73,8 +73,6 @@ def _print_warnings(files: Sequence[DatedFile]) -> None:
     for one in files:
         if one.file.note:
             names_by_note.setdefault(one.file.note, []).append(one.file.name)
-    for doubt in doubts(files):
-        print(f"warning: {doubt}", file=sys.stderr)
     for note, (name, *others) in names_by_note.items():
         more = f" and {len(others)} more" if others else ""
         print(f"warning: {name}{more}: {note}", file=sys.stderr)

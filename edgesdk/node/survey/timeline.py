@@ -301,6 +301,9 @@ def _tagged_starts(files: Sequence[ProbedFile]) -> list[int | None]:
 def doubts(dated: Sequence[DatedFile]) -> list[str]:
     """Returns a warning if files were placed end to end although their tags have a gap."""
     files = [one.file for one in dated if one.evidence == "start"]
+    named_pauses = _pauses(files, [_if_valid(text) for text in _named_texts(files)])
+    if len(named_pauses) == len(files) - 1:  # the names have shown that there is no gap
+        return []
     for earlier, later, pause_ns in _pauses(files, _tagged_starts(files)):
         if pause_ns > TOLERANCE_NS:
             return [

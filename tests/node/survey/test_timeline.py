@@ -274,3 +274,12 @@ def test_a_table_that_leaves_a_time_open_is_refused(tmp_path, text, problem):
 def test_a_start_that_overrides_the_tags_gets_a_warning_about_their_gap():
     (warning,) = doubts(timeline(GOPRO, "2026-06-02 07:02", NOW_NS))
     assert "GX010124.MP4 begins 3580 s after" in warning
+
+
+def test_names_that_follow_each_other_leave_no_doubt():
+    files = [
+        video("x_20260602_070000.mp4", created="09:00:00"),
+        video("x_20260602_070010.mp4", created="09:05:00"),
+    ]
+    assert not doubts(timeline(files, "2026-06-02 07:00", NOW_NS))
+    assert not doubts(timeline(files, "name", NOW_NS))
