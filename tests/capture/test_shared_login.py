@@ -140,6 +140,16 @@ def test_two_nodes_with_channels_of_one_recorder_share_its_four_logins(recorder,
     assert not recorder.due_s
 
 
+def test_two_nodes_without_an_editor_have_two_logins_each(recorder):
+    sources = {name: parse_source(f"rtsp://me:word@nvr.invalid/{name}") for name in "01"}
+    claims = {"0": {}, "1": {"a": PeerClaim(ClaimState.RUNNING, 0, 0, is_refused=True)}}
+    recorder.refused = set(range(8))
+    recorder.run(2)
+    SharedAccounts("m", recorder.table).update(sources, claims, edited=())
+    recorder.run(1900)
+    assert len(recorder.refusals_s) == 2
+
+
 @pytest.mark.parametrize("peers", ["a", "abcde"])
 def test_a_right_password_is_soon_tried_again_whatever_the_peers_have(recorder, peers):
     sources = {name: parse_source(f"rtsp://me:word@nvr.invalid/{name}") for name in "01"}

@@ -42,10 +42,10 @@ class LoginTable:
         os.fchmod(self._descriptor, 0o600)
         self.path = f"/proc/{os.getpid()}/fd/{self._descriptor}"
 
-    def note_peers(self, key: str, peers: int, *, is_following: bool) -> None:
+    def note_peers(self, key: str, logins: int, *, is_following: bool) -> None:
         """Calls :meth:`AccountState.note_peers` for the account with that :func:`account_key`."""
         with _account(self.path, key) as account:
-            account.note_peers(peers, is_following=is_following)
+            account.note_peers(logins, is_following=is_following)
 
     def close(self) -> None:
         os.close(self._descriptor)

@@ -41,8 +41,8 @@ class AccountState(msgspec.Struct):
         refusals: The logins that they have used up.
         refused_stream: The stream that has had the last of them.
         has_extra_trial: Whether :meth:`note_drop` may still end a pause.
-        peers: The other nodes that the camera refuses too. Each has used up a login.
-        is_following: One of them makes the further logins for all.
+        peer_logins: Those that other nodes use up, which the camera refuses too.
+        is_following: One of those nodes makes the further logins for all.
     """
 
     open_from_s: float = -_OPEN_S
@@ -53,12 +53,12 @@ class AccountState(msgspec.Struct):
     refusals: int = 0
     refused_stream: int = 0
     has_extra_trial: bool = True
-    peers: int = 0
+    peer_logins: int = 0
     is_following: bool = False
 
-    def note_peers(self, peers: int, *, is_following: bool) -> None:
-        """Takes the other nodes that are refused now, which may lengthen or end the pause."""
-        self.peers = peers
+    def note_peers(self, logins: int, *, is_following: bool) -> None:
+        """Takes the *logins* of the nodes that are refused now, and lengthens or ends the pause."""
+        self.peer_logins = logins
         self.is_following = is_following
         if self.refusals:
             self._pause()
@@ -107,7 +107,7 @@ class AccountState(msgspec.Struct):
             self._pause()
 
     def _pause(self) -> None:
-        spent = self.refusals + self.peers
+        spent = self.refusals + self.peer_logins
         if self.attempts == 1:  # one more tells a recorder that boots from a wrong password
             spent = min(spent, len(_PAUSES_S) - 1)
         pause_s = _FOLLOWING_S if self.is_following else pause_after(spent)

@@ -56,7 +56,8 @@ class SharedAccounts:
                 peers = shut_out_peers(claims[camera] for camera in cameras)
                 has_one_password = all(camera in edited for camera in cameras)
                 is_following = has_one_password and any(peer < self._node for peer in peers)
-                current[key] = len(peers), is_following
+                logins_each = 1 if has_one_password else 2  # each then has its own second try
+                current[key] = logins_each * len(peers), is_following
 
         for key in current.keys() | self._noted.keys():
             count, is_following = current.get(key, _NO_PEERS)
