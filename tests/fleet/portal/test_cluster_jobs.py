@@ -141,5 +141,5 @@ def test_a_script_that_fails_after_its_last_frame_on_another_machine_fails_its_j
         wait_for(lambda: parts.jobs.row(job)["ended"], "the job's end", every=0.2)
         found = author.get(f"/api/jobs/{job}").json()
     assert found["state"] == "failed"
-    assert "ValueError: late (this happened after" in found["reason"]
+    assert "ValueError: late (this happened at the job's end" in found["reason"]
     assert found["frames"]["failed"] == 0

@@ -20,8 +20,8 @@ def final_state(row: sqlite3.Row, process: JobProcess) -> tuple[str, str]:
             return "failed", camera.script_error
     if error := last_error(process.log_tail(_LOG_BYTES)):
         return "failed", (
-            f"{row['program']}: script.py: {error} (this happened after the job had "
-            "ended and read() had returned False; its results are kept)"
+            f"{row['program']}: script.py: {error} (this happened at the job's end, when read() "
+            "returns False; its results are kept)"
         )
 
     # All results count: after a restart, the last run may have covered only a second.
